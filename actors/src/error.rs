@@ -26,16 +26,4 @@ impl RequestError {
             Self::Stopped => "stopped",
         }
     }
-
-    /// Returns a suggested fix for the caller.
-    #[must_use]
-    pub const fn hint(self) -> &'static str {
-        match self {
-            Self::Busy => "slow down, then retry; no part of the request was executed",
-            Self::Deadline => "allow the request more time, or send fewer requests at once",
-            Self::Stopped => {
-                "retry shortly: the component is restarting, or the node is shutting down"
-            }
-        }
-    }
 }

@@ -25,7 +25,7 @@ pub struct ExtensionContext<'a> {
     /// The shard's index.
     pub shard: usize,
     /// The shard's incarnation; each incarnation gets a new extension.
-    pub life: BootId,
+    pub boot: BootId,
     /// The shard's entries, which only the extension accesses.
     pub entries: EntryTable<'a>,
 }

@@ -98,19 +98,6 @@ impl RetainError {
             Self::Unavailable => "retention_unavailable",
         }
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Quota => {
-                "release prompts, or raise the quota with `ultrakv quota set --pinned-bytes`"
-            }
-            Self::Full => "release prompts, or enable persistence or raise its budget",
-            Self::NotCached => "store the whole chain first, without a shorter ttl",
-            Self::Unavailable => "repeat the request, which is safe",
-        }
-    }
 }
 
 /// A node's table of retained blocks, which readers pass without its lock while it is empty.

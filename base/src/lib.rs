@@ -1,6 +1,7 @@
-//! Lossless integer conversions, and checks of invariants. This crate is internal: its items may change in any release.
+//! What every crate may need: the catalogue of errors, lossless integer conversions, and checks of invariants.
 
 mod convert;
+pub mod errors;
 mod invariant;
 
 pub use convert::{to_micros, to_millis, to_u64, to_usize};

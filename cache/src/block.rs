@@ -249,18 +249,6 @@ impl HeaderError {
             Self::ErrorBound => "header_error_bound",
         }
     }
-
-    /// A hint on how to resolve the error.
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Version { .. } | Self::Codec { .. } | Self::Layout => {
-                "a newer version wrote this block; let it be recomputed, or upgrade this node"
-            }
-            Self::Length { .. } | Self::Reserved | Self::ErrorBound => {
-                "the bytes are corrupt or are not a block header; treat the block as a miss"
-            }
-        }
-    }
 }
 
 #[cfg(test)]

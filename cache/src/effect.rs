@@ -111,20 +111,6 @@ impl PutRefusal {
             Self::Gone => "reservation_gone",
         }
     }
-
-    /// A hint on how to resolve the error.
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::TooLarge => "raise the byte or token budget, or store smaller blocks",
-            Self::NoRoom => "release leases or pins, or retry after other requests have ended",
-            Self::Quota => {
-                "release leases or pins of this service, delete its kept entries, or raise its quota"
-            }
-            Self::PinQuota => "unpin other blocks, use a soft pin, or raise the quota",
-            Self::Malformed => "send a payload whose length matches the layout and token count",
-            Self::Gone => "reserve again, and commit before the reservation expires",
-        }
-    }
 }
 
 /// An output of a shard: a response, a notification or an action for the caller.

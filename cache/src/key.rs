@@ -142,11 +142,6 @@ impl ParseKeyError {
             Self::Digit => "key_digit",
         }
     }
-
-    /// A hint on how to resolve the error.
-    pub const fn hint(&self) -> &'static str {
-        "send the key as 64 hexadecimal digits, exactly as the cache returned it"
-    }
 }
 
 /// The secret that separates one service's keys from another's. Never printed.

@@ -1,6 +1,6 @@
 //! Backup and restore of a running cluster, as a stream in the archive format of `docs/reference/formats.md`.
 //!
-//! [`ClusterHandle::export`] gathers an archive from all members, [`Verifier`] checks one, and [`ClusterHandle::restore`] applies
+//! [`Archives::export`] gathers an archive from all members, [`Verifier`] checks one, and [`Archives::restore`] applies
 //! one. Where archives are stored is the caller's concern.
 
 mod ancestry;
@@ -18,6 +18,7 @@ mod slots;
 mod spool;
 mod table;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 pub use archive::{Summary, Verifier};
@@ -32,7 +33,11 @@ pub use spool::check_space;
 use ultrakv_actors::Deadline;
 use ultrakv_cluster_protocol::metadata::View;
 
-use crate::handle::ClusterHandle;
+use crate::block::Blocks;
+use crate::entry::EntryRouter;
+use crate::local::LocalNode;
+use crate::plan::ClusterPlan;
+use crate::stores::Stores;
 
 /// The bytes of an archive, in order.
 pub type Chunks = BoxStream<'static, Result<Bytes, BackupError>>;
@@ -43,30 +48,36 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_FOR: Duration = Duration::from_secs(10);
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-impl ClusterHandle {
-    /// Whether this node is the Raft leader, as far as it knows. A standalone node is.
-    #[must_use]
-    pub fn is_leader(&self) -> bool {
-        self.inner.local.consensus.leader() == Some(self.node_id())
-    }
+/// Exports and restores the cluster's data. Cheap to clone.
+#[derive(Clone)]
+pub struct Archives {
+    pub(crate) plan: Arc<ClusterPlan>,
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) stores: Arc<Stores>,
+    pub(crate) entries: EntryRouter,
+    pub(crate) blocks: Blocks,
+}
 
+impl Archives {
     fn request_deadline(&self) -> Deadline {
-        self.clock().deadline(REQUEST_TIMEOUT)
+        self.local.clock.deadline(REQUEST_TIMEOUT)
     }
 
     /// Waits before a failed request is repeated. Returns false if the time for that has passed.
     async fn may_retry(&self, until: Deadline) -> bool {
         tokio::time::sleep(RETRY_AFTER).await;
-        !until.passed(self.clock().now())
+        !until.passed(self.local.clock.now())
     }
 
     /// The current metadata, if this node serves.
     async fn current_view(&self) -> Result<View, BackupError> {
-        let consensus = &self.inner.local.consensus;
-        let read = consensus.read_point(self.clock().deadline(RETRY_FOR)).await;
+        let consensus = &self.local.consensus;
+        let read = consensus
+            .read_point(self.local.clock.deadline(RETRY_FOR))
+            .await;
         read.map_err(|error| BackupError::Unavailable(error.to_string()))?;
         let view = View::clone(&consensus.view());
-        if !self.inner.local.may_serve(&view) {
+        if !self.local.may_serve(&view) {
             let reason = "the upgrade of the members is not finished";
             return Err(BackupError::Unavailable(reason.to_owned()));
         }

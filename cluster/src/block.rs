@@ -1,12 +1,12 @@
 //! The distributed block cache: locates, reads, writes and replicates blocks across nodes.
 //!
 //! It handles everything about a block beyond this node's own cache. The transport, the way to commit directory batches and the
-//! slot layout are passed in as traits. [`crate::ClusterHandle::blocks`] hands out its interface, [`Blocks`].
+//! slot layout are passed in as traits. Its interface is [`Blocks`]: locate, read, write, hint and remove.
 //!
 //! ```text
 //!   shards ──changes──► BlockReports ──► DirectoryReporting ──RecordSink──► Raft log ──► Directory on every node
 //!                           ▲ corrections                                                     │ holders
-//!   API ──► Blocks ────┴─ local cache first ◄────────────────────────────────────────────┘
+//!   API ──► Blocks ─────────┴─ local cache first ◄────────────────────────────────────────────┘
 //!               └─ Fetcher: one fetch per block, hedged ──BlockRead──► BlockService of a holder
 //!   ChainWriter: surveys a chain, chooses its nodes, copies its head ──Probe, BlockWrite──► BlockService of a peer
 //!   BlockMover: compares own blocks with targets and holders ──BlockWrite──► BlockService of a target
@@ -14,24 +14,23 @@
 //!
 //! A block's checksum is verified on arrival, so a corrupt block is never returned. Any doubt is a miss.
 
-mod branch;
-mod chains;
+mod act;
 mod choose;
 mod deleted;
-mod direct;
 mod drain;
 mod environment;
+mod explain;
 mod feed;
 mod fetch;
 mod hedge;
-mod hold;
+mod hint;
 mod holders;
 mod listed;
 mod loads;
 mod local;
+mod locate;
 mod message;
 mod mover;
-mod named;
 mod options;
 mod peer_limits;
 mod prefetch;
@@ -41,29 +40,28 @@ mod recent;
 mod remove;
 mod reporting;
 mod router;
+mod send;
 mod serve;
 mod shortfall;
 mod slow;
 mod survey;
 mod telemetry;
-pub(crate) mod traffic;
+mod traffic;
 mod verify;
-mod write;
+mod writer;
 
 #[cfg(test)]
 mod tests;
 
-pub use chains::{ChainLocation, ChainPart, ChainWriter};
 pub use deleted::{COPY_LIFETIME, CopyGate, RecentDeletions};
-pub use direct::{Endpoint, Location};
 pub use environment::{
-    BlockArenas, BlockLayout, DirectorySource, NodeAvailability, RecordSink, SinkError,
+    BlockArenas, BlockLayout, DirectorySource, NodeAvailability, OtherStores, RecordSink, SinkError,
 };
+pub use explain::ChainPart;
 pub use feed::BlockReports;
-pub(crate) use hold::Also;
-pub use hold::Exists;
+pub use hint::Hint;
+pub use locate::{Intent, Locations, Lookup};
 pub use mover::BlockMover;
-pub use named::NamedChain;
 pub use options::{Ack, BlockOptions};
 pub use progress::Progress;
 pub use reader::{
@@ -74,3 +72,5 @@ pub use router::{BlockParts, Blocks};
 pub use serve::BlockService;
 pub(crate) use serve::domain_of;
 pub use shortfall::Shortfall;
+pub use traffic::{BlockTraffic, TrafficCounters};
+pub use writer::{Branch, ChainWriter, Placement};

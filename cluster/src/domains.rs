@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ultrakv_actors::{Domain, DomainTag};
-use ultrakv_cache::{ArenaId, EffectiveDomain};
+use ultrakv_cache::{ArenaId, DomainLocation, EffectiveDomain, EntryOwner};
 use ultrakv_cluster_protocol::metadata::{Keyring, SaltPrefix, Services, Sharing};
 
 use crate::block::domain_of;
@@ -30,15 +30,6 @@ impl UnknownService {
         } else {
             "unknown_service"
         }
-    }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        if self.is_early {
-            return "retry shortly; `ultrakv cluster status` says what the node waits for";
-        }
-        "name a service that the settings list under `services`; `ultrakv doctor` names those that the cluster has no room for"
     }
 }
 
@@ -191,6 +182,15 @@ impl Domains {
     pub(crate) fn held(&self, sharing: &Sharing) -> Option<(ArenaId, DomainTag)> {
         let held = self.held.get(sharing)?;
         Some((held.arena, held.tag))
+    }
+
+    /// Returns the arena of a domain's blocks and the owner tag of its entries.
+    pub(crate) fn location(&self, sharing: &Sharing) -> Option<DomainLocation> {
+        let (arena, tag) = self.held(sharing)?;
+        Some(DomainLocation {
+            arena,
+            owner: EntryOwner(tag.0),
+        })
     }
 
     /// Returns a service's sharing scope (itself or its share group), and that domain's purge generation.

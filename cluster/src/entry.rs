@@ -9,11 +9,11 @@ mod ttl;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use host::EntryLog;
 pub(crate) use host::{CutId, CutStep, SlotCursor, SlotPage};
 pub use host::{
     EntryCounts, EntryHost, HostLinks, HostPlan, LiveMembers, Proposer, SlotState, TenureCheck,
 };
+pub(crate) use host::{EntryLog, Marker};
 pub use router::{
     EntryAck, EntryCall, EntryChange, EntryError, EntryFound, EntryOptions, EntryPermit,
     EntryRefusal, EntryReply, EntryRouter, EntrySlots, EntryStep, ForwardHandler, NextOwner,

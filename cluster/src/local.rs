@@ -1,5 +1,10 @@
 //! This node's identity, metadata and cache: what the cluster's components all build on.
 
+pub(crate) mod purge;
+pub(crate) mod quotas;
+mod services;
+pub(crate) mod view;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -8,14 +13,14 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use ultrakv_actors::{BootId, CacheHandle, Clock, Entropy};
 use ultrakv_cache::Quota;
-use ultrakv_cluster_protocol::metadata::{Command, JobKind, VersionRange};
+use ultrakv_cluster_protocol::metadata::{Command, JobKind, MemberState, VersionRange, View};
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_wire::{Incarnation, NodeId};
 
 use crate::block::CopyGate;
 use crate::domains::Domains;
 use crate::entry::EntryHost;
-use crate::network::dispatch::Transports;
+use crate::network::transports::Transports;
 
 /// The timeout for committing a proposal that a later pass would repeat.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,6 +58,24 @@ impl LocalNode {
             node: self.me,
             boot: self.boot,
         }
+    }
+
+    /// Whether the cluster has reached the version from which this node serves.
+    pub(crate) const fn may_serve(&self, view: &View) -> bool {
+        view.version() >= self.versions.min
+    }
+
+    pub(crate) fn other_members(&self) -> Vec<NodeId> {
+        let view = self.consensus.view();
+        let members = view.members().present().map(|(node, _)| node);
+        members.filter(|node| *node != self.me).collect()
+    }
+
+    /// Whether this incarnation is up in the metadata.
+    pub(crate) fn is_up(&self) -> bool {
+        let view = self.consensus.view();
+        let me = view.members().get(self.me);
+        me.is_some_and(|me| me.boot == self.boot && me.state == MemberState::Up)
     }
 
     /// Whether this incarnation has been asked to drain.

@@ -6,28 +6,20 @@
 //! a lost one. It is never on the request path.
 
 mod bootstrap;
-mod changes;
-mod disk;
-mod entry_log;
 mod join;
-pub(crate) mod layout;
 mod leave;
-mod memory;
 mod pins;
 pub(crate) mod proposals;
 mod replaced;
 mod services;
-mod stop;
 mod version;
-pub(crate) mod worker;
+pub(crate) mod whereabouts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use disk::{FoundDisk, saved_groups, saved_tags};
-pub(crate) use join::{Joining, Origin, Phase};
-pub(crate) use memory::FoundMemory;
+pub(crate) use join::{Joining, Phase};
 use pins::PinKeeper;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
@@ -41,16 +33,15 @@ use ultrakv_wire::NodeId;
 pub use version::ClusterTooOld;
 
 use crate::block::BlockMover;
-use crate::deletion::purge::Purges;
-use crate::deletion::stores::Stores;
 use crate::entry::{LiveMembers, SlotState};
 use crate::local::LocalNode;
-use crate::membership::layout::ClusterView;
-use crate::membership::worker::Failed;
+use crate::local::view::ClusterView;
 use crate::network::addresses::PeerAddresses;
-use crate::network::whereabouts;
 use crate::prompt::Prompts;
+use crate::stores::Stores;
+use crate::stores::purge::Purges;
 use crate::throttle::Throttle;
+use ultrakv_actors::supervise::Failed;
 
 /// The longest interval between passes of the membership reconciler.
 const PASS_INTERVAL: Duration = Duration::from_millis(500);
@@ -103,7 +94,7 @@ struct Reconciler {
 /// Runs reconciliation passes until Raft has stopped permanently.
 pub(crate) async fn run(parts: Arc<ReconcilerParts>) -> Failed {
     let mut changes = parts.local.consensus.changes();
-    let mut incarnations = parts.local.host.lives();
+    let mut incarnations = parts.local.host.incarnations();
     let mut fatal = parts.local.consensus.fatal();
     let mut aside = parts.joining.stepping_aside.subscribe();
     let mut reconciler = Reconciler {
@@ -296,12 +287,12 @@ impl Reconciler {
         let states = members.present().map(|(_, record)| record.changed_index);
         let state = states.fold(0, u64::wrapping_add);
         let live_members = LiveMembers {
-            lives: incarnations,
+            incarnations,
             alive,
             retired: parts.local.domains.load().retired().into_iter().collect(),
         };
         if self.live_members.as_ref() != Some(&live_members) {
-            parts.local.host.set_roll(live_members.clone());
+            parts.local.host.set_live_members(live_members.clone());
             self.live_members = Some(live_members);
         }
         let sick = view.sick_members();
@@ -360,7 +351,7 @@ impl Reconciler {
             parts.local.propose(commands).await;
             return false;
         }
-        let incarnations = parts.local.host.lives().borrow().clone();
+        let incarnations = parts.local.host.incarnations().borrow().clone();
         for (shard, incarnation) in (0_u16..).zip(&incarnations) {
             if let Some(boot) = incarnation
                 && me.shards.get(&shard) != Some(boot)

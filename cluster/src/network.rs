@@ -1,7 +1,4 @@
-//! Connects the transport to this node: peer addresses, and the handler of each kind of message.
+//! How this node reaches the others: their addresses, and the transport of each kind of message.
 
 pub(crate) mod addresses;
-pub(crate) mod dispatch;
-pub(crate) mod routing;
-mod subject;
-pub(crate) mod whereabouts;
+pub(crate) mod transports;

@@ -37,7 +37,6 @@ use ultrakv_wire::frame::{Kind, WireError};
 
 use self::local_bucket::{LocalBuckets, LocalDecision};
 use self::meter::{Draw, Meter};
-use crate::handle::ClusterHandle;
 
 /// The limit on clients that a node tracks: 1.5 MiB of meters and 4 MiB of local buckets, however many connect.
 const CLIENTS_MAX: usize = 1 << 16;
@@ -96,7 +95,7 @@ struct LoanRequest {
 
 /// A node's rate limiter: the lender for the slots that it owns, and a borrower for the others. Clones share the same state.
 #[derive(Clone)]
-pub(crate) struct Rates {
+pub struct Rates {
     inner: Arc<Inner>,
 }
 
@@ -138,8 +137,8 @@ impl Rates {
         })
     }
 
-    /// Counts one request of a client.
-    async fn count(&self, client: &ClientKey, rate: Rate) -> Allowance {
+    /// Counts one request of a client against a cluster-wide rate.
+    pub async fn count(&self, client: &ClientKey, rate: Rate) -> Allowance {
         let inner = &self.inner;
         let (lender, nodes) = inner.lender(client);
         if lender == Some(inner.consensus.node()) || nodes <= 1 {
@@ -188,8 +187,9 @@ impl Rates {
         PeerMessage::response(&draw, Bytes::new()).map_err(malformed)
     }
 
-    /// Charges a client's past usage, and returns its allowance.
-    async fn charge(&self, client: &ClientKey, rate: Rate, used: u32) -> Allowance {
+    /// Charges a client's past usage to its cluster-wide bucket, even if that leaves a debt. The allowance is granted as long as
+    /// any tokens are left. With `used` of 0, this only queries the allowance.
+    pub async fn charge(&self, client: &ClientKey, rate: Rate, used: u32) -> Allowance {
         let inner = &self.inner;
         let (lender, nodes) = inner.lender(client);
         if lender == Some(inner.consensus.node()) || nodes <= 1 {
@@ -361,18 +361,5 @@ impl Inner {
         let response = self.callers.call(lender, message, deadline).await;
         let response = response.map_err(|error| error.to_string())?;
         response.header().map_err(|error| error.to_string())
-    }
-}
-
-impl ClusterHandle {
-    /// Counts one request of a client against a cluster-wide rate.
-    pub async fn count_request(&self, client: &ClientKey, rate: Rate) -> Allowance {
-        self.inner.rates.count(client, rate).await
-    }
-
-    /// Charges a client's past usage to its cluster-wide bucket, even if that leaves a debt. The allowance is granted as long as
-    /// any tokens are left. With `used` of 0, this only queries the allowance.
-    pub async fn count_used(&self, client: &ClientKey, rate: Rate, used: u32) -> Allowance {
-        self.inner.rates.charge(client, rate, used).await
     }
 }

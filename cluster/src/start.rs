@@ -6,136 +6,64 @@
 mod actors;
 mod check;
 pub(crate) mod control;
-pub(crate) mod monitor;
-pub(crate) mod plan;
+mod dispatch;
+mod error;
 mod rebalancing;
 mod saved;
+mod subject;
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use ultrakv_actors::{CacheHandle, EntropyError, Node, StartError};
+use ultrakv_actors::{CacheHandle, Node};
 use ultrakv_base::to_millis;
 use ultrakv_cache::{EntryBox, SLOT_COUNT};
 use ultrakv_cluster_protocol::directory::{Directory, Tier};
 use ultrakv_cluster_protocol::metadata::{Addresses, MemberCapacity, MemberJoin, slot_shard};
 use ultrakv_cluster_raft::tenure::{TenureCell, TenurePlan, Tenures};
 use ultrakv_cluster_raft::{
-    self, Consensus, ConsensusError, ConsensusPlan, RaftTiming, SnapshotRules, Storage, VoterRules,
+    self, Consensus, ConsensusPlan, RaftTiming, SnapshotRules, Storage, VoterRules,
 };
 use ultrakv_cluster_transport::mesh::{Mesh, MeshPlan};
 use ultrakv_cluster_transport::peer::{Callers, Responder};
-use ultrakv_cluster_transport::tls::{CertsError, ClusterName, Credentials, Identity};
+use ultrakv_cluster_transport::tls::{ClusterName, Credentials, Identity};
 use ultrakv_cluster_transport::{
     BulkLimits, BulkPlan, BulkSecurity, BulkTransport, QuicLimits, QuicPlan, QuicTransport,
     TransportError,
 };
 use ultrakv_wire::{Incarnation, NodeId};
 
+pub use self::error::ClusterStartError;
+use crate::admin::Admin;
 use crate::admin::lookups::LookupCounters;
 use crate::admin::report::ReportSource;
+use crate::backup::Archives;
 use crate::block::{BlockMover, BlockOptions, BlockParts, BlockReports, Blocks};
-use crate::deletion::purge::Purges;
-use crate::deletion::stores::Stores;
 use crate::entry::{EntryHost, EntryRouter, HostLinks, HostPlan, TenureCheck};
-use crate::handle::{ClusterHandle, Inner};
+use crate::handle::{ClusterHandle, Parts};
 use crate::local::LocalNode;
-use crate::membership::layout::ClusterView;
+use crate::local::view::ClusterView;
 use crate::membership::proposals::{Records, SlotProposals};
-use crate::membership::{ClusterTooOld, Joining, Origin, ReconcilerParts};
+use crate::membership::{Joining, ReconcilerParts};
 use crate::network::addresses::PeerAddresses;
-use crate::network::dispatch::{Handlers, NoPeers, Transports};
+use crate::network::transports::{NoPeers, Transports};
+use crate::peers::Peers;
+use crate::plan::{ClusterPlan, MemberPlan, Origin, consensus_folder};
 use crate::rate::Rates;
+use crate::services::ServiceDomains;
 use crate::start::control::ControlRuntime;
-use crate::start::plan::{ClusterPlan, MemberPlan};
+use crate::start::dispatch::Handlers;
 use crate::start::saved::{find_saved, open_entry_log};
 use crate::storage::Folders;
+use crate::stores::Stores;
+use crate::stores::purge::Purges;
 use crate::throttle::Throttle;
 
 /// The directory size of a standalone node, whose blocks no other node requests.
 const DIRECTORY_BYTES_STANDALONE: u64 = 0;
 /// How long an entry request waits for a failover, in maximum election timeouts. A failover takes about four.
 const FAILOVER_ELECTIONS: u32 = 6;
-
-/// The cluster did not start.
-#[derive(Debug, thiserror::Error)]
-pub enum ClusterStartError {
-    /// No randomness for ids and secrets.
-    #[error(transparent)]
-    Entropy(#[from] EntropyError),
-    /// An actor did not start.
-    #[error(transparent)]
-    Actor(#[from] StartError),
-    /// The node's certificates cannot be used.
-    #[error(transparent)]
-    Certs(#[from] CertsError),
-    /// A transport did not start.
-    #[error(transparent)]
-    Lane(#[from] TransportError),
-    /// Consensus did not start.
-    #[error(transparent)]
-    Consensus(#[from] ConsensusError),
-    /// The threads of consensus did not start.
-    #[error("the consensus threads could not be started")]
-    Threads(#[source] std::io::Error),
-    /// A cluster component panicked during startup.
-    #[error("a cluster component panicked during startup")]
-    Panicked,
-    /// The data folder cannot be written, or another node uses it.
-    #[error("the data folder {} cannot be used", .path.display())]
-    Data {
-        /// The data folder that cannot be used.
-        path: PathBuf,
-        /// The operating system's error.
-        source: std::io::Error,
-    },
-    /// Another cluster was started on this node already.
-    #[error("the node's shards have another cluster's entries")]
-    Occupied,
-    /// The cluster runs on a release that is too old.
-    #[error(transparent)]
-    TooOld(#[from] ClusterTooOld),
-}
-
-impl ClusterStartError {
-    /// Returns a stable, machine-readable error code.
-    #[must_use]
-    pub const fn code(&self) -> &'static str {
-        match self {
-            Self::Entropy(_) => "no_entropy",
-            Self::Actor(_) => "actor_start",
-            Self::Certs(error) => error.code(),
-            Self::Lane(error) => error.code(),
-            Self::Consensus(error) => error.code(),
-            Self::Threads(_) => "cluster_threads",
-            Self::Data { .. } => "data_folder",
-            Self::Panicked => "cluster_panicked",
-            Self::Occupied => "cluster_occupied",
-            Self::TooOld(error) => error.code(),
-        }
-    }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Entropy(_) => "check that the system has a source of randomness",
-            Self::Actor(_) => "check the log for the actor that failed and the cause",
-            Self::Certs(error) => error.hint(),
-            Self::Lane(error) => error.hint(),
-            Self::Consensus(error) => error.hint(),
-            Self::Threads(_) => "raise the thread or memory limit",
-            Self::Data { .. } => {
-                "give --data a folder with free space, which this user can write and no other node uses; or keep nothing with --ephemeral"
-            }
-            Self::Panicked => "report it with the log",
-            Self::Occupied => "start only one cluster per node",
-            Self::TooOld(error) => error.hint(),
-        }
-    }
-}
 
 /// The node's identity and its connections to other nodes.
 struct NodeNetwork {
@@ -202,7 +130,7 @@ pub(crate) async fn start(
     });
     node.attach(actors::branch(&plan, node, &parts, &blocks, &proposals))
         .await?;
-    Ok(ClusterHandle::new(Inner {
+    let admin = Admin {
         cluster_name: network.cluster_name.as_ref().map(ToString::to_string),
         node: node.clone(),
         local: Arc::clone(&parts.local),
@@ -213,16 +141,48 @@ pub(crate) async fn start(
         mesh: parts.mesh.clone(),
         control_addresses: parts.control.clone(),
         blocks: block_router(&blocks, member.is_some()),
-        plan,
+        plan: Arc::new(plan),
         report_source,
         tenures,
         entries,
-        rates,
-        handlers,
         lookups: LookupCounters::default(),
         has_joined: false.into(),
+    };
+    Ok(handle(admin, rates, &handlers, control))
+}
+
+fn handle(
+    admin: Admin,
+    rates: Rates,
+    handlers: &Handlers,
+    control: ControlRuntime,
+) -> ClusterHandle {
+    let parts = Parts {
+        services: ServiceDomains {
+            local: Arc::clone(&admin.local),
+            storages: admin.plan.storages.clone(),
+        },
+        blocks: admin.blocks.clone(),
+        entries: admin.entries.clone(),
+        prompts: Arc::clone(&admin.prompts),
+        rates,
+        peers: Peers {
+            local: Arc::clone(&admin.local),
+            router: Arc::clone(&handlers.router),
+        },
+        archives: Archives {
+            plan: Arc::clone(&admin.plan),
+            local: Arc::clone(&admin.local),
+            stores: Arc::clone(&admin.stores),
+            entries: admin.entries.clone(),
+            blocks: admin.blocks.clone(),
+        },
+        admin,
         _control: control,
-    }))
+    };
+    ClusterHandle {
+        inner: Arc::new(parts),
+    }
 }
 
 fn block_router(parts: &BlockParts, is_member: bool) -> Blocks {
@@ -478,7 +438,7 @@ fn start_network(
     let addresses = Addresses {
         control: advertised(&member.advertise, quic.local_addr().map_err(address)?),
         bulk: advertised(&member.bulk_advertise, blocks.local_addr()),
-        door: member.client_address.clone(),
+        http: member.client_address.clone(),
     };
     let transports = Arc::new(Transports { quic, bulk: blocks });
     Ok(NodeNetwork {
@@ -519,16 +479,6 @@ fn consensus_plan(plan: &ClusterPlan, node: &Node, network: &NodeNetwork) -> Con
         clock: node.clock().clone(),
         entropy: node.entropy().clone(),
     }
-}
-
-/// Where consensus keeps its files in a node's data folder.
-pub(crate) fn consensus_folder(data: &Path) -> PathBuf {
-    data.join("raft")
-}
-
-/// Returns the folder of a node's Raft log.
-pub(crate) fn log_folder(data: &Path) -> PathBuf {
-    ultrakv_cluster_raft::log_folder(&consensus_folder(data))
 }
 
 /// Returns the description with which this node joins.

@@ -3,6 +3,7 @@
 pub(crate) mod members;
 mod upgrades;
 
+use crate::storage::Folders;
 use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -57,7 +58,9 @@ impl Fixture {
             member: None,
             reports: None,
         };
-        let cluster = ClusterHandle::start(plan, &node).await.unwrap();
+        let cluster = ClusterHandle::start(plan, Folders::default(), &node)
+            .await
+            .unwrap();
         Self { node, cluster }
     }
 
@@ -74,12 +77,12 @@ impl Fixture {
             layout: LAYOUT,
             block_tokens: BLOCK_TOKENS,
         };
-        let domain = self.cluster.domain(service, salt).unwrap();
+        let domain = self.cluster.services().domain(service, salt).unwrap();
         KeySpace::new(&domain, &inputs).chain(&(0..80).collect::<Vec<u32>>())
     }
 
     async fn store(&self, service: &str, salt: Option<&str>) {
-        let domain = self.cluster.domain(service, salt).unwrap();
+        let domain = self.cluster.services().domain(service, salt).unwrap();
         let mut parent = None;
         for address in self.chain(service, salt) {
             let payload = Bytes::from(vec![7; 256]);
@@ -102,7 +105,7 @@ impl Fixture {
     }
 
     async fn held(&self, service: &str, salt: Option<&str>) -> usize {
-        let domain = self.cluster.domain(service, salt).unwrap();
+        let domain = self.cluster.services().domain(service, salt).unwrap();
         let chain = self.chain(service, salt);
         let held = self
             .cluster
@@ -136,12 +139,17 @@ async fn equal_prompts_of_two_services_share_blocks_only_in_one_share_group() {
 async fn a_service_cannot_read_another_ones_blocks_even_with_their_keys() {
     let fixture = Fixture::start().await;
     fixture.store("a", None).await;
-    let thief = fixture.cluster.domain("b", None).unwrap();
+    let thief = fixture.cluster.services().domain("b", None).unwrap();
     let stolen = fixture.chain("a", None);
     let found = fixture
         .cluster
         .blocks()
-        .read_named(&thief, &stolen, fixture.deadline())
+        .read(block::ReadRequest::named(
+            &thief,
+            &stolen,
+            fixture.deadline(),
+        ))
+        .all()
         .await
         .unwrap();
     assert!(found.iter().all(Option::is_none));
@@ -153,18 +161,20 @@ async fn purge_empties_only_its_share_group() {
     for (service, salt) in [("a", None), ("c", None), ("d", Some("salt"))] {
         fixture.store(service, salt).await;
     }
-    let old = fixture.cluster.domain("c", None).unwrap();
+    let old = fixture.cluster.services().domain("c", None).unwrap();
     let entry = |domain| {
         let value = Bytes::from_static(b"value");
         let options = EntryOptions::cached(None);
         fixture
             .cluster
-            .entry_put(domain, b"key", value, options, fixture.deadline())
+            .entries()
+            .put(domain, b"key", value, options, fixture.deadline())
     };
     entry(&old).await.unwrap();
 
     let report = fixture
         .cluster
+        .admin()
         .purge("c", fixture.deadline())
         .await
         .unwrap();
@@ -182,12 +192,13 @@ async fn purge_empties_only_its_share_group() {
         assert_eq!(fixture.held(service, salt).await, blocks, "{service}");
     }
     assert_eq!(entry(&old).await, Err(EntryError::DomainPurged));
-    let new = fixture.cluster.domain("d", None).unwrap();
+    let new = fixture.cluster.services().domain("d", None).unwrap();
     assert_ne!(new, old);
     assert_eq!(
         fixture
             .cluster
-            .entry_get(&new, b"key", fixture.deadline())
+            .entries()
+            .get(&new, b"key", fixture.deadline())
             .await,
         Ok(None)
     );
@@ -196,6 +207,7 @@ async fn purge_empties_only_its_share_group() {
     assert_eq!(
         fixture
             .cluster
+            .admin()
             .purge("d", fixture.deadline())
             .await
             .unwrap()
@@ -207,15 +219,20 @@ async fn purge_empties_only_its_share_group() {
 #[tokio::test]
 async fn unknown_service_is_an_error() {
     let fixture = Fixture::start().await;
-    let error = fixture.cluster.domain("nobody", None).unwrap_err();
+    let error = fixture
+        .cluster
+        .services()
+        .domain("nobody", None)
+        .unwrap_err();
     assert_eq!(error.code(), "unknown_service");
     let error = fixture
         .cluster
+        .admin()
         .purge("nobody", fixture.deadline())
         .await
         .unwrap_err();
     assert_eq!(error.code(), "unknown_service");
-    assert_eq!(fixture.cluster.services(), ["a", "b", "c", "d"]);
+    assert_eq!(fixture.cluster.services().names(), ["a", "b", "c", "d"]);
 }
 
 #[tokio::test]
@@ -224,13 +241,14 @@ async fn a_purge_that_is_not_confirmed_in_time_still_hides_the_blocks_and_can_be
     fixture.store("a", None).await;
     let stall = fixture.node.cache().stall_shard(0).await.unwrap();
     let soon = fixture.cluster.clock().deadline(SOON);
-    let error = fixture.cluster.purge("a", soon).await.unwrap_err();
+    let error = fixture.cluster.admin().purge("a", soon).await.unwrap_err();
     let waiting = vec![fixture.cluster.node_id()];
     assert_eq!(error, PurgeError::Unconfirmed { waiting });
     drop(stall);
     assert_eq!(
         fixture
             .cluster
+            .admin()
             .purge("a", fixture.deadline())
             .await
             .unwrap()
@@ -240,11 +258,13 @@ async fn a_purge_that_is_not_confirmed_in_time_still_hides_the_blocks_and_can_be
     assert_eq!(fixture.held("a", None).await, 0);
     fixture
         .cluster
+        .admin()
         .purge("a", fixture.deadline())
         .await
         .unwrap();
     let arenas: u32 = fixture
         .cluster
+        .cache()
         .stats(fixture.deadline())
         .await
         .unwrap()
@@ -260,23 +280,24 @@ async fn slots_do_not_wait_for_a_purge_that_a_stuck_shard_holds_up() {
     fixture.store("a", None).await;
     let stall = fixture.node.cache().stall_shard(0).await.unwrap();
     let soon = fixture.cluster.clock().deadline(SOON);
-    let error = fixture.cluster.purge("a", soon).await.unwrap_err();
+    let error = fixture.cluster.admin().purge("a", soon).await.unwrap_err();
     assert_eq!(error.code(), "purge_unconfirmed");
-    let local = &fixture.cluster.inner.local;
+    let local = &fixture.cluster.admin().local;
     let purge_index = local.consensus.applied_index();
     // The replicas still get the current slot states.
-    let mut published_index = fixture.cluster.inner.stores.published_index.subscribe();
+    let mut published_index = fixture.cluster.admin().stores.published_index.subscribe();
     published_index
         .wait_for(|published_index| *published_index >= purge_index)
         .await
         .unwrap();
     assert!(
-        !fixture.cluster.inner.purges.are_finished(),
+        !fixture.cluster.admin().purges.are_finished(),
         "the purge is not over"
     );
     drop(stall);
     fixture
         .cluster
+        .admin()
         .purge("a", fixture.deadline())
         .await
         .unwrap();
@@ -288,11 +309,12 @@ async fn domains_and_generations_outlive_the_membership_actor() {
     let fixture = Fixture::start().await;
     fixture
         .cluster
+        .admin()
         .purge("a", fixture.deadline())
         .await
         .unwrap();
     fixture.store("a", None).await;
-    let before = fixture.cluster.domain("a", None).unwrap();
+    let before = fixture.cluster.services().domain("a", None).unwrap();
     for path in ["node/cluster/membership", "node/cluster"] {
         let restarts = |tree: &[ActorInfo]| {
             let actor = tree.iter().find(|actor| actor.path == path);
@@ -306,12 +328,13 @@ async fn domains_and_generations_outlive_the_membership_actor() {
         tokio::time::timeout(Duration::from_secs(60), back)
             .await
             .unwrap();
-        assert_eq!(fixture.cluster.domain("a", None), Ok(before));
+        assert_eq!(fixture.cluster.services().domain("a", None), Ok(before));
         assert_eq!(fixture.held("a", None).await, 20);
     }
     assert_eq!(
         fixture
             .cluster
+            .admin()
             .purge("a", fixture.deadline())
             .await
             .unwrap()
@@ -325,7 +348,7 @@ async fn purges_race_with_the_membership_actors_deaths_and_never_hang() {
     let fixture = Fixture::start().await;
     for round in 0..20_u64 {
         fixture.store("a", None).await;
-        let purge = fixture.cluster.purge("a", fixture.deadline());
+        let purge = fixture.cluster.admin().purge("a", fixture.deadline());
         let kill = async {
             for _ in 0..round {
                 tokio::task::yield_now().await;
@@ -345,6 +368,7 @@ async fn purges_race_with_the_membership_actors_deaths_and_never_hang() {
             .unwrap();
         fixture
             .cluster
+            .admin()
             .purge("a", fixture.deadline())
             .await
             .unwrap();
@@ -355,7 +379,7 @@ async fn purges_race_with_the_membership_actors_deaths_and_never_hang() {
 #[tokio::test]
 async fn the_status_of_one_node_is_complete_and_holds_no_secret() {
     let fixture = Fixture::start().await;
-    let status = fixture.cluster.status();
+    let status = fixture.cluster.admin().status();
     assert_eq!(status.slots_owned, 16_384);
     assert_eq!(status.members.len(), 1);
     assert_eq!(status.members[0].version, "1.2.3");
@@ -370,8 +394,15 @@ async fn the_status_of_one_node_is_complete_and_holds_no_secret() {
     assert_eq!(names["a"], "service a");
     assert_eq!(names["d"], "share group team");
 
-    assert!(fixture.cluster.readiness().iter().all(|check| check.ok));
-    let tree = fixture.cluster.actors();
+    assert!(
+        fixture
+            .cluster
+            .admin()
+            .readiness()
+            .iter()
+            .all(|check| check.ok)
+    );
+    let tree = fixture.cluster.admin().actors();
     let paths: Vec<_> = tree.iter().map(|actor| actor.path.as_str()).collect();
     assert!(paths.contains(&"node/cluster/membership") && paths.contains(&"node/cache/shard-1"));
 }
@@ -380,25 +411,33 @@ async fn the_status_of_one_node_is_complete_and_holds_no_secret() {
 async fn a_stopped_node_is_not_ready() {
     let fixture = Fixture::start().await;
     assert!(fixture.node.stop(fixture.deadline()).await);
-    assert!(fixture.cluster.readiness().iter().any(|check| !check.ok));
+    assert!(
+        fixture
+            .cluster
+            .admin()
+            .readiness()
+            .iter()
+            .any(|check| !check.ok)
+    );
 }
 
 impl Fixture {
     async fn entry_put(&self, key: &[u8], value: &'static [u8]) -> Result<u64, EntryError> {
-        let domain = self.cluster.domain("a", None).unwrap();
+        let domain = self.cluster.services().domain("a", None).unwrap();
         let (value, options) = (Bytes::from_static(value), EntryOptions::kept(None));
         let put = self
             .cluster
-            .entry_put(&domain, key, value, options, self.deadline());
+            .entries()
+            .put(&domain, key, value, options, self.deadline());
         put.await
     }
 
     async fn entry_get(&self, key: &[u8]) -> Option<Bytes> {
-        let domain = self.cluster.domain("a", None).unwrap();
+        let domain = self.cluster.services().domain("a", None).unwrap();
         // A request waits only a few seconds for its slot, and a restarted shard claims thousands.
         let deadline = self.deadline();
         loop {
-            match self.cluster.entry_get(&domain, key, deadline).await {
+            match self.cluster.entries().get(&domain, key, deadline).await {
                 Err(EntryError::Unavailable) if !deadline.passed(self.cluster.clock().now()) => {}
                 found => return found.unwrap().map(|found| found.value),
             }
@@ -446,22 +485,28 @@ async fn a_deadline_leaves_a_write_in_doubt_only_if_it_was_sent() {
         fixture.node.cache().stall_shard(0).await.unwrap(),
         fixture.node.cache().stall_shard(1).await.unwrap(),
     ];
-    let domain = fixture.cluster.domain("a", None).unwrap();
+    let domain = fixture.cluster.services().domain("a", None).unwrap();
     let soon = fixture.cluster.clock().deadline(SOON);
     let put = || {
         let options = EntryOptions::kept(None);
         fixture
             .cluster
-            .entry_put(&domain, b"key", Bytes::new(), options, soon)
+            .entries()
+            .put(&domain, b"key", Bytes::new(), options, soon)
     };
     let late = RequestError::Deadline;
-    let (got, unknown) = tokio::join!(fixture.cluster.entry_get(&domain, b"key", soon), put());
+    let (got, unknown) = tokio::join!(fixture.cluster.entries().get(&domain, b"key", soon), put());
     assert_eq!(got, Err(EntryError::Request(late)));
     assert_eq!(unknown, Err(EntryError::OutcomeUnknown(late)));
     // A write whose deadline had already passed is not sent, and its error shows that.
     assert_eq!(put().await, Err(EntryError::Request(late)));
     drop(stalls);
-    let reports = fixture.cluster.stats(fixture.deadline()).await.unwrap();
+    let reports = fixture
+        .cluster
+        .cache()
+        .stats(fixture.deadline())
+        .await
+        .unwrap();
     assert!(reports.iter().all(|report| report.permits_used == 0));
 }
 
@@ -477,7 +522,9 @@ async fn a_second_cluster_on_one_node_is_refused() {
         member: None,
         reports: None,
     };
-    let error = ClusterHandle::start(plan, &fixture.node).await.unwrap_err();
+    let error = ClusterHandle::start(plan, Folders::default(), &fixture.node)
+        .await
+        .unwrap_err();
     assert_matches!(error, ClusterStartError::Occupied);
 }
 
@@ -490,11 +537,16 @@ async fn service_at_its_quota_evicts_its_own_data_and_a_committed_quota_override
         policy: None,
     };
     let fixture = Fixture::with([("a".to_owned(), quota)].into()).await;
-    assert_eq!(fixture.cluster.quota_parts(), 1, "a node of two shards");
+    assert_eq!(
+        fixture.cluster.admin().quota_parts(),
+        1,
+        "a node of two shards"
+    );
     fixture.store("b", None).await;
     let uses = async || {
         fixture
             .cluster
+            .admin()
             .service_uses(fixture.deadline())
             .await
             .unwrap()
@@ -517,6 +569,7 @@ async fn service_at_its_quota_evicts_its_own_data_and_a_committed_quota_override
     };
     let set = fixture
         .cluster
+        .admin()
         .quota_set("a", Some(record), fixture.deadline());
     set.await.unwrap();
     while uses().await[0].block_bytes > 10 * PAGE {
@@ -528,7 +581,7 @@ async fn service_at_its_quota_evicts_its_own_data_and_a_committed_quota_override
 #[tokio::test]
 async fn node_whose_consensus_stopped_reports_a_fatal_error() {
     let fixture = Fixture::start().await;
-    let consensus = &fixture.cluster.inner.local.consensus;
+    let consensus = &fixture.cluster.admin().local.consensus;
     assert!(!consensus.append_unreadable_entry().await);
     let failed = tokio::time::timeout(Duration::from_secs(120), fixture.cluster.failed());
     let error = failed.await.expect("it says so by itself");
@@ -541,7 +594,7 @@ async fn a_founder_that_lost_its_disk_joins_its_cluster_again() {
     let mut cluster = members::Members::start(3).await;
     let ids = |cluster: &members::Members| {
         let members = cluster.members.iter();
-        let views = members.map(|member| member.cluster.inner.local.consensus.view());
+        let views = members.map(|member| member.cluster.admin().local.consensus.view());
         views.map(|view| view.cluster()).collect::<Vec<_>>()
     };
     let before = ids(&cluster);
@@ -556,17 +609,18 @@ async fn a_member_that_is_to_leave_does_so_though_it_started_again_on_the_way() 
     let mut cluster = members::Members::start(3).await;
     let first = cluster.members[0].cluster.clone();
     let third = cluster.members[2].cluster.node_id();
-    let drain = first.drain(third, true, None, cluster.deadline());
+    let drain = first.admin().drain(third, true, None, cluster.deadline());
     let drain = drain.await.unwrap();
     cluster.found_again(2).await;
     let is_there = || {
         first
+            .admin()
             .layout()
             .nodes
             .iter()
             .any(|node| node.node_id == third)
     };
-    let is_done = || first.job(drain.id).unwrap().state == JobState::Done;
+    let is_done = || first.admin().job(drain.id).unwrap().state == JobState::Done;
     members::until("its job is done", is_done).await;
     assert!(!is_there());
 }
@@ -574,8 +628,9 @@ async fn a_member_that_is_to_leave_does_so_though_it_started_again_on_the_way() 
 #[tokio::test]
 async fn a_scan_returns_each_name_of_batches_and_commits_once() {
     let fixture = Fixture::start().await;
-    let domain = fixture.cluster.domain("a", None).unwrap();
-    let router = fixture.cluster.entries(EntryAck::All);
+    let services = fixture.cluster.services();
+    let domain = services.domain("a", None).unwrap();
+    let router = fixture.cluster.entries();
     let options = EntryOptions::kept(None);
     let (mut names, mut calls, mut steps) = (Vec::<Bytes>::new(), Vec::new(), Vec::new());
     for number in 0..150 {
@@ -608,13 +663,16 @@ async fn a_scan_returns_each_name_of_batches_and_commits_once() {
         .await
         .unwrap();
     names.sort();
-    let salted = fixture.cluster.domain("a", Some("salt")).unwrap();
+    let salted = services.domain("a", Some("salt")).unwrap();
     for (domain, expected) in [(domain, names), (salted, Vec::new())] {
         let (mut cursor, mut found) = (0, Vec::<Bytes>::new());
         for _ in 0..20 {
-            let page = fixture
-                .cluster
-                .entry_scan(&domain, cursor, 10, fixture.deadline());
+            let page = router.scan(
+                (&domain, entry::EntrySlots::All),
+                cursor,
+                10,
+                fixture.deadline(),
+            );
             let (next, page) = page.await.unwrap();
             found.extend(page);
             cursor = next;
@@ -631,5 +689,12 @@ async fn a_scan_returns_each_name_of_batches_and_commits_once() {
         node: fixture.cluster.node_id(),
         address: None,
     };
-    assert_eq!(fixture.cluster.slot_owners(fixture.deadline()).await, [all]);
+    assert_eq!(
+        fixture
+            .cluster
+            .admin()
+            .slot_owners(fixture.deadline())
+            .await,
+        [all]
+    );
 }

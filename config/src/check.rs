@@ -30,7 +30,7 @@ pub(crate) fn check(loaded: &Loaded, policies: &[&'static str]) -> Vec<Problem> 
 
 fn check_ephemeral(loaded: &Loaded, problems: &mut Vec<Problem>) {
     let settings = &loaded.settings;
-    let lifecycle = settings.lifecycle();
+    let lifecycle = &settings.lifecycle;
     let keeps_data = settings.node.data.is_some() && !settings.cluster.is_member();
     let keepers = [
         ("node.data", keeps_data),
@@ -207,8 +207,10 @@ fn check_listeners(loaded: &Loaded, problems: &mut Vec<Problem>) {
 fn check_exposure(loaded: &Loaded, problems: &mut Vec<Problem>) {
     let settings = &loaded.settings;
     let bound = |bind: SocketAddr| (bind.ip(), bind.to_string());
-    let doors = &settings.service_doors;
-    let service_host = doors.open.then(|| (doors.host, doors.host.to_string()));
+    let listeners = &settings.service_doors;
+    let service_host = listeners
+        .open
+        .then(|| (listeners.host, listeners.host.to_string()));
     let http = ("http", &settings.http);
     let admin = ("admin", &settings.admin);
     let listeners = [

@@ -16,7 +16,7 @@ pub const TIER_SKIPPED_FILE: &str = "disk-skipped";
 pub(crate) fn derive(loaded: &mut Loaded) {
     let is_tier_chosen = loaded.is_set("persistence.enabled");
     let settings = &mut loaded.settings;
-    if settings.lifecycle().ephemeral {
+    if settings.lifecycle.ephemeral {
         return;
     }
     let path = &mut settings.persistence.path;

@@ -45,10 +45,10 @@ pub use settings::{
     CacheSettings, ClusterSettings, CodecLevel, DEFAULT_SERVICE, DatabaseSettings, DatabaseUrl,
     Devices, ERROR_PPM_DEFAULT, EmbeddingSettings, EncodingSettings, HardwareSettings,
     InsightSettings, KvDtype, LifecycleSettings, LimitSettings, ListenerSettings, LogFormat,
-    LogSettings, MembershipSettings, ModelSettings, ModelSource, NodeSettings, OutboundSettings,
-    PREFILL_PREFIX, PersistenceSettings, ProcessSettings, PromptSettings, RespSettings,
-    ServiceListenerSettings, ServiceSettings, ServiceStorage, Settings, Strategy, StrategyOptions,
-    TargetSettings, TlsSettings, WAIT_MAX_DEFAULT, WEIGHT_DEFAULT,
+    LogSettings, ModelSettings, ModelSource, NodeSettings, OutboundSettings, PREFILL_PREFIX,
+    PersistenceSettings, ProcessSettings, RespSettings, ServiceListenerSettings, ServiceSettings,
+    ServiceStorage, Settings, Strategy, StrategyOptions, TargetSettings, TlsSettings,
+    WAIT_MAX_DEFAULT, WEIGHT_DEFAULT,
 };
 pub use settle::{Loaded, ShapeHints};
 pub use show::{Effective, effective, to_yaml};

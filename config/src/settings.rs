@@ -16,14 +16,12 @@ mod cluster;
 mod database;
 mod embedding;
 mod encoding;
-mod extension;
 mod hardware;
 mod insight;
 mod listeners;
 mod options;
 mod outbound;
 mod persistence;
-mod prompts;
 mod service;
 
 pub use backup::BackupSettings;
@@ -33,7 +31,6 @@ pub use embedding::EmbeddingSettings;
 pub use encoding::{
     BlockEncoding, CodecLevel, ERROR_PPM_DEFAULT, EncodingSettings, ServiceStorage,
 };
-pub use extension::{LifecycleSettings, MembershipSettings};
 pub use hardware::HardwareSettings;
 pub use insight::InsightSettings;
 pub use listeners::{
@@ -42,9 +39,7 @@ pub use listeners::{
 pub use options::StrategyOptions;
 pub(crate) use options::{millionths, share};
 pub use outbound::{OutboundSettings, TargetSettings};
-pub use persistence::PersistenceSettings;
-pub use prompts::PromptSettings;
-pub(crate) use prompts::ServicePrompts;
+pub use persistence::{LifecycleSettings, PersistenceSettings};
 pub use service::{ServiceListenerSettings, ServiceSettings};
 
 /// Bytes in one mebibyte.
@@ -85,6 +80,14 @@ pub struct Settings {
     pub cache: CacheSettings,
     /// The disk tier.
     pub persistence: PersistenceSettings,
+    /// What the cache keeps through a restart, and for how long it keeps work.
+    pub lifecycle: LifecycleSettings,
+    /// The use of RDMA devices, NUMA nodes and GPUs.
+    pub hardware: HardwareSettings,
+    /// The source of sentence embeddings.
+    pub embedding: EmbeddingSettings,
+    /// What the node reports about requests.
+    pub insight: InsightSettings,
     /// Backups.
     pub backup: BackupSettings,
     /// The database for usage and audit records.
@@ -159,6 +162,10 @@ pub struct CacheSettings {
     pub prefetch: bool,
     /// Most blocks to read ahead in a chain that is read incrementally; 0 disables read-ahead.
     pub prefetch_blocks: u32,
+    /// Whether chains are read ahead from other nodes, and not only from disk.
+    pub remote_read_ahead: bool,
+    /// Whether a duration in `prompt_cache_retention` leaves a prompt to the eviction policy.
+    pub retention_is_hint: bool,
 }
 
 /// A cache strategy: an eviction policy combined with a block encoding. The six names come from the original system.
@@ -274,6 +281,8 @@ pub enum Devices {
 /// The model that serves requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ModelSettings {
+    /// Whether services that an earlier release created also get salts that name them.
+    pub upgrade_salts: bool,
     /// Where the weights come from.
     pub source: ModelSource,
     /// Whether the built-in model was asked for, and is not only the default.
@@ -440,6 +449,10 @@ impl Default for Settings {
             binary: BinarySettings::default(),
             resp: RespSettings::default(),
             persistence: PersistenceSettings::default(),
+            lifecycle: LifecycleSettings::default(),
+            hardware: HardwareSettings::default(),
+            embedding: EmbeddingSettings::default(),
+            insight: InsightSettings::default(),
             backup: BackupSettings::default(),
             database: DatabaseSettings::default(),
             cluster: ClusterSettings::default(),
@@ -483,6 +496,8 @@ impl Default for CacheSettings {
             lease_ms_max: 60_000,
             prefetch: true,
             prefetch_blocks: 16,
+            remote_read_ahead: false,
+            retention_is_hint: false,
         }
     }
 }
@@ -490,6 +505,7 @@ impl Default for CacheSettings {
 impl Default for ModelSettings {
     fn default() -> Self {
         Self {
+            upgrade_salts: false,
             source: ModelSource::BuiltIn,
             names_built_in: false,
             name: None,

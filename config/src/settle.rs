@@ -198,11 +198,8 @@ fn apply(loaded: &mut Loaded, given: &Given) {
         }
         Named::ServiceKey(key) => {
             let name = &given.target.service;
-            let mut prompts = settings.prompts().service(name);
             let service = settings.services.entry(name.clone()).or_default();
-            let set = (key.set)(service, &mut prompts, &given.value);
-            settings.extension_mut().prompts.set_service(name, prompts);
-            set
+            (key.set)(service, &given.value)
         }
         Named::Target => {
             let name = given.target.service.clone();
@@ -336,7 +333,7 @@ const TOKENS_USEFUL_MIN: u64 = 512;
 /// Derives the default budgets from the memory limit and from what the node stores.
 fn derive_budgets(loaded: &mut Loaded, limit_bytes: Option<u64>) {
     // The size of the weights is not known yet.
-    let fills_limit = loaded.settings.hardware().dedicated && !loaded.has_weights();
+    let fills_limit = loaded.settings.hardware.dedicated && !loaded.has_weights();
     let settings = &mut loaded.settings;
     let is_set = |path: &str| loaded.origins.contains_key(path);
     let fitting_bytes = limit_bytes

@@ -55,7 +55,7 @@ pub fn effective(loaded: &Loaded) -> Vec<Effective> {
     for (name, service) in &loaded.settings.services {
         let path = format!("{SERVICES_SECTION}.{name}");
         for (index, key) in key::service_keys().iter().enumerate() {
-            let value = (key.get)(service, &loaded.settings.prompts().service(name));
+            let value = (key.get)(service);
             let text = value.text();
             // The first key is always listed, so that a service without settings still appears.
             if text.is_none() && index > 0 {

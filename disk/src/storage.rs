@@ -154,9 +154,6 @@ pub struct Folder {
     unsynced: Mutex<BTreeMap<String, File>>,
 }
 
-// Released programs may rely on it, and a panic cannot leave the map of descriptors inconsistent.
-impl std::panic::RefUnwindSafe for Folder {}
-
 impl Folder {
     /// Creates the folder if necessary, and locks it.
     ///

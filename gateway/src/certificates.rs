@@ -87,7 +87,7 @@ impl Certificates {
                 name,
                 key: "cluster.certs",
                 path: settings.cluster.certs.as_ref()?.join(file),
-                holder: holder(cluster.identity()?.clone()),
+                holder: holder(cluster.peers().identity()?.clone()),
             })
         };
         let listener = |name, key, path: Option<&Path>, tls: Option<&Tls>| {

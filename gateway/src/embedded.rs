@@ -225,7 +225,7 @@ fn failed(error: &dyn std::error::Error) -> ProcessError {
 #[expect(
     clippy::as_conversions,
     clippy::cast_possible_truncation,
-    reason = "the engine samples in single precision; the doors have checked the range"
+    reason = "the engine samples in single precision; the APIs have checked the range"
 )]
 const fn single(value: f64) -> f32 {
     value as f32

@@ -22,6 +22,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{Entropy, Node};
+use ultrakv_base::errors;
 use ultrakv_cluster::ClusterHandle;
 use ultrakv_config::{AuthSettings, LimitSettings, ListenerSettings, Settings, Warning};
 use ultrakv_gateway_business::forward::Forwarder;
@@ -120,10 +121,10 @@ pub struct Gateway {
 #[derive(Debug, Error)]
 pub enum StartError {
     /// An address could not be bound.
-    #[error("the {} listener cannot bind {address}: {source}", .door.name())]
+    #[error("the {} listener cannot bind {address}: {source}", .listener.name())]
     Bind {
         /// The listener whose address could not be bound.
-        door: ListenerKind,
+        listener: ListenerKind,
         /// The address that could not be bound.
         address: SocketAddr,
         /// The operating system's error.
@@ -131,11 +132,11 @@ pub enum StartError {
     },
     /// A listener would be reachable from other machines without requiring tokens.
     #[error(
-        "the {} listener would be reachable from other machines on {address} without requiring a token", .door.name()
+        "the {} listener would be reachable from other machines on {address} without requiring a token", .listener.name()
     )]
     Exposed {
         /// The listener that would be reachable from other machines without tokens.
-        door: ListenerKind,
+        listener: ListenerKind,
         /// The non-loopback address that the listener would be bound to.
         address: SocketAddr,
     },
@@ -160,10 +161,10 @@ pub enum StartError {
         source: io::Error,
     },
     /// A listener's certificates are invalid.
-    #[error("cannot set up TLS for the {} listener: {source}", .door.name())]
+    #[error("cannot set up TLS for the {} listener: {source}", .listener.name())]
     Tls {
         /// The listener whose certificates are invalid.
-        door: ListenerKind,
+        listener: ListenerKind,
         /// The TLS error.
         source: TlsError,
     },
@@ -175,7 +176,7 @@ pub enum StartError {
 impl StartError {
     const fn bind(listener: ListenerKind, address: SocketAddr, source: io::Error) -> Self {
         Self::Bind {
-            door: listener,
+            listener,
             address,
             source,
         }
@@ -202,18 +203,11 @@ impl StartError {
     pub fn hint(&self) -> String {
         match self {
             Self::Bind {
-                door: listener,
-                source,
-                ..
+                listener, source, ..
             } => listener_hint(*listener, Some(source)),
-            Self::Exposed { door: listener, .. } => listener_hint(*listener, None),
-            Self::Auth(error) => error.hint().to_owned(),
-            Self::Audit { .. } => "set audit.file to a file that this user can write to".to_owned(),
-            Self::Tls { source, .. } => source.hint().to_owned(),
-            Self::Profile(_) => "see docs/services.md for the profile format".to_owned(),
+            Self::Exposed { listener, .. } => listener_hint(*listener, None),
             Self::Target(error) => error.hint().to_owned(),
-            Self::NoModel => "list targets in model.servers, or load a model".to_owned(),
-            Self::Actors(_) => "see the log for the actor that failed".to_owned(),
+            _ => errors::hint(self.code()).to_owned(),
         }
     }
 }
@@ -313,7 +307,7 @@ pub async fn start(parts: GatewayParts) -> Result<Gateway, StartError> {
 /// [`StartError`], with a hint for the operator; nothing is left open.
 #[expect(
     clippy::too_many_lines,
-    reason = "everything behind the doors, in the order in which it is made"
+    reason = "everything behind the listeners, in the order in which it is made"
 )]
 pub async fn open(held: ReservedListeners, parts: GatewayParts) -> Result<Gateway, StartError> {
     let GatewayParts {
@@ -454,7 +448,7 @@ pub async fn open(held: ReservedListeners, parts: GatewayParts) -> Result<Gatewa
     let serve = |listening: ListeningSocket, listener: ListenerKind, limits: Limits| {
         let (router, paths) = routes.of(listener);
         let stack = Stack {
-            door: listener,
+            listener,
             rates: rates.at(listener),
             access: access.clone(),
             limits,
@@ -586,7 +580,7 @@ async fn tasks(
         further_max: 0,
         look_every: POLL_INTERVAL,
         node_id: cluster.node_id(),
-        retention: settings.lifecycle().work_retention,
+        retention: settings.lifecycle.work_retention,
     };
     Ok(Tasks::start(node, "tasks", plan).await?)
 }
@@ -664,18 +658,14 @@ fn bind(
 ) -> Result<BoundListener, StartError> {
     let address = listener_settings.bind;
     if !auth.asks_proof() && !address.ip().is_loopback() {
-        return Err(StartError::Exposed {
-            door: listener,
-            address,
-        });
+        return Err(StartError::Exposed { listener, address });
     }
     let tls = listener_settings
         .tls()
         .map(|files| Tls::read(listener.name(), &files));
-    let tls = tls.transpose().map_err(|source| StartError::Tls {
-        door: listener,
-        source,
-    })?;
+    let tls = tls
+        .transpose()
+        .map_err(|source| StartError::Tls { listener, source })?;
     let plan = ListenerPlan {
         name: listener.name(),
         bind: address,

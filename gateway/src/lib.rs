@@ -36,25 +36,3 @@ pub mod backend {
 
     pub use crate::embedded::EmbeddedBackend;
 }
-
-pub mod door {
-    //! The inference routes with the gateway's state.
-
-    pub mod openai {
-        //! The `OpenAI` API.
-
-        /// Returns the routes of the `OpenAI`-compatible API.
-        pub fn router() -> utoipa_axum::router::OpenApiRouter<crate::AppState> {
-            ultrakv_gateway_inference::api::openai::router()
-        }
-    }
-
-    pub mod process {
-        //! The native `process` API.
-
-        /// Returns the routes of the native `process` inference API.
-        pub fn router() -> utoipa_axum::router::OpenApiRouter<crate::AppState> {
-            ultrakv_gateway_inference::api::process::router()
-        }
-    }
-}

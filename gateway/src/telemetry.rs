@@ -72,7 +72,7 @@ fn mebibytes(bytes: u64) -> f64 {
 
 /// Starts to send spans to the collector that the settings name, if any.
 pub(crate) fn export_spans(settings: &Settings, outbound: &Outbound, clock: &Clock) {
-    let name = settings.insight().trace_target.as_ref();
+    let name = settings.insight.trace_target.as_ref();
     if let Some(collector) = name.and_then(|name| outbound.target(name).ok()) {
         spans::export_to(collector, &settings.node.name, clock);
     }

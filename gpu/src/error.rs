@@ -37,22 +37,6 @@ impl Unavailable {
             Self::SelfTestFailed(_) => "gpu_self_test_failed",
         }
     }
-
-    /// Returns a suggested fix.
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::NoDriver => "install the NVIDIA driver; start a container with `--gpus all`",
-            Self::Stub => "remove the CUDA toolkit's `stubs` folder from LD_LIBRARY_PATH",
-            Self::MissingSymbol(_) => "install an NVIDIA driver for CUDA 12.0 or later",
-            Self::NoDevice => "check `nvidia-smi` and CUDA_VISIBLE_DEVICES",
-            Self::InitFailed(_) => {
-                "check `nvidia-smi`: the GPU needs free memory, compute capability 7.5 and a driver for CUDA 12.0, or later"
-            }
-            Self::SelfTestFailed(_) => {
-                "check the GPU with `nvidia-smi -q`; if it is healthy, report this with its model and driver version"
-            }
-        }
-    }
 }
 
 /// Why an operation on an open GPU failed.
@@ -96,22 +80,6 @@ impl GpuError {
             Self::TooLarge => "gpu_too_large",
             Self::OtherGpu => "gpu_other",
             Self::Unsupported => "gpu_unsupported",
-        }
-    }
-
-    /// Returns a suggested fix.
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Full => "free some blocks, or raise the GPU's budget",
-            Self::OutOfMemory => "lower the GPU's budget, or the memory use of other processes",
-            Self::Lost(_) => "check the GPU with `nvidia-smi`, then restart the node",
-            Self::Import(_) => {
-                "export a `cuMemAlloc` allocation on this GPU from another process on this machine"
-            }
-            Self::Range => "check offsets and lengths against the allocation and the block size",
-            Self::TooLarge => "move fewer blocks in one request",
-            Self::OtherGpu => "copy through host memory",
-            Self::Unsupported => "encode or decode the block on the host",
         }
     }
 }

@@ -26,25 +26,4 @@ impl Fallback {
             Self::Descriptors => "gpu_descriptors_refused",
         }
     }
-
-    /// Returns a suggested fix.
-    pub const fn hint(self) -> &'static str {
-        match self {
-            Self::Pinning => {
-                "copies are staged, which takes a core for each GPU; check the sandbox and `ulimit -l`"
-            }
-            Self::LowMemory => {
-                "copies of that memory are staged; restart the engine while the node runs, so that it leaves room"
-            }
-            Self::Batches => {
-                "small pieces are copied more slowly; use a driver for CUDA 12.8 or later, outside WSL"
-            }
-            Self::PitchedCopies => {
-                "pages whose layers lie apart are copied more slowly; report the output of `ultrakv doctor --gpu`"
-            }
-            Self::Descriptors => {
-                "engines copy through host memory; make the connector use classic handles, as docs/gpu.md describes"
-            }
-        }
-    }
 }

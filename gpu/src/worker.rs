@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
+use ultrakv_base::errors;
 
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -123,7 +124,7 @@ impl Shared {
             return;
         }
         let gpu = self.info.uuid;
-        tracing::warn!(%gpu, code = feature.code(), detail, hint = feature.hint(), "a GPU uses a slower path");
+        tracing::warn!(%gpu, code = feature.code(), detail, hint = errors::hint(feature.code()), "a GPU uses a slower path");
         fallbacks.insert(feature, detail);
     }
 

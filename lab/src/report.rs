@@ -28,14 +28,6 @@ impl ReportError {
             Self::Json(_) => "json_failed",
         }
     }
-
-    /// Returns a suggested fix.
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Picture { .. } => "specify at least two capacities and one policy",
-            Self::Json(_) => "this is a bug: report it with the trace",
-        }
-    }
 }
 
 /// Size of a picture in pixels.

@@ -13,7 +13,7 @@ use ultrakv_actors::{
 };
 use ultrakv_base::to_usize;
 use ultrakv_cache::Dtype;
-use ultrakv_cluster::storage::{Folders, StorageError};
+use ultrakv_cluster::storage::Folders;
 use ultrakv_cluster::{ClusterHandle, ClusterPlan, ClusterStartError};
 use ultrakv_config::{
     KvDtype, Loaded, ModelSource as Source, Origin, PlanRequest, Settings, Shape, Warning,
@@ -118,7 +118,7 @@ async fn start_actors(
         let watcher = Arc::clone(reports);
         plan.watcher = Some(watcher);
     }
-    let path = settings.lifecycle().memory_path.clone();
+    let path = settings.lifecycle.memory_path.clone();
     let open = tokio::task::spawn_blocking(move || {
         let limit = memory::limit_bytes();
         let folder = path.map(|path| MemoryFolder::open(&path, &plan, &gpus, limit));
@@ -135,16 +135,14 @@ async fn start_actors(
         reports,
         ..cluster_plan
     };
-    let cluster = ClusterHandle::start_in(plan, folders, &node)
+    let cluster = ClusterHandle::start(plan, folders, &node)
         .await
         .map_err(|error| cluster_failure(&error))?;
     Ok((node, cluster))
 }
 
 pub(crate) fn memory_failure(error: &MemoryFolderError) -> Failure {
-    Failure::caused("opening cache.memory_path", error)
-        .code(error.code())
-        .hint(error.hint())
+    Failure::caused("opening cache.memory_path", error).code(error.code())
 }
 
 fn log_warning(warning: &Warning) {
@@ -163,7 +161,7 @@ fn open_folders(settings: &Settings, clock: &Clock) -> Result<(Folders, Option<D
     let folders = Folders::from_settings(settings);
     folders.check().map_err(|error| cluster_failure(&error))?;
     let path = settings.main_folder();
-    let Some(path) = path.filter(|_| !settings.lifecycle().ephemeral) else {
+    let Some(path) = path.filter(|_| !settings.lifecycle.ephemeral) else {
         return Ok((folders, None));
     };
     let failure = |error| folder_failure(&path, &error);
@@ -172,7 +170,7 @@ fn open_folders(settings: &Settings, clock: &Clock) -> Result<(Folders, Option<D
         return Ok((folders.with_main(main), None));
     }
     let bytes_max = settings.cache.bytes_max;
-    let disk = Disk::from_settings(&path, &settings.persistence, bytes_max, clock.clone());
+    let disk = Disk::open(&path, &settings.persistence, bytes_max, clock.clone());
     Ok((folders, Some(disk.map_err(failure)?)))
 }
 
@@ -195,7 +193,7 @@ fn folder_failure(path: &Path, error: &DiskError) -> Failure {
 async fn gpus(loaded: &mut Loaded) -> Gpus {
     const KEY: &str = "cache.device";
     let mut gpus = Gpus::open(&loaded.settings.cache).await;
-    if loaded.settings.hardware().numa {
+    if loaded.settings.hardware.numa {
         gpus.locate(Path::new("/"));
     }
     for problem in gpus.problems().iter().filter(|problem| problem.is_warning) {
@@ -215,14 +213,10 @@ async fn gpus(loaded: &mut Loaded) -> Gpus {
 
 /// Converts a cluster start error into a failure.
 fn cluster_failure(error: &ClusterStartError) -> Failure {
-    if let Some(error) = StorageError::of(error) {
-        return Failure::caused("loading the entries", error)
-            .code(error.code())
-            .hint(error.hint());
+    if let Some(error) = error.storage_error() {
+        return Failure::caused("loading the entries", error).code(error.code());
     }
-    Failure::caused("starting the cluster", error)
-        .code(error.code())
-        .hint(error.hint())
+    Failure::caused("starting the cluster", error).code(error.code())
 }
 
 /// Converts a gateway start error into a failure.
@@ -251,9 +245,7 @@ fn plan(settings: &Settings, engine: Option<&Engine>) -> Result<NodePlan, Failur
     let plan = NodePlan::for_blocks(&settings.cache, block_bytes);
     plan.map_err(|error| Failure {
         status: Status::Usage,
-        ..Failure::caused("planning the cache", &error)
-            .code(error.code())
-            .hint(error.hint())
+        ..Failure::caused("planning the cache", &error).code(error.code())
     })
 }
 
@@ -273,18 +265,14 @@ async fn with_encoder(
     settings: &Settings,
 ) -> Result<ReservedListeners, Failure> {
     const STEP: &str = "loading the embedding model";
-    let Some(given) = &settings.embedding().folder else {
+    let Some(given) = &settings.embedding.folder else {
         return Ok(held);
     };
     let folder = hub::folder_for_node(given, Part::Encoder).await?;
     let encoder = tokio::task::spawn_blocking(move || Encoder::load(&folder))
         .await
         .map_err(|error| Failure::caused(STEP, &error))?
-        .map_err(|error| {
-            Failure::caused(STEP, &error)
-                .code(error.code())
-                .hint(error.hint())
-        })?;
+        .map_err(|error| Failure::caused(STEP, &error).code(error.code()))?;
     tracing::info!(name = encoder.name(), "the embedding model is loaded");
     Ok(held.with_encoder(encoder))
 }
@@ -316,11 +304,7 @@ async fn load_model(settings: &Settings) -> Result<Engine, Failure> {
     let loaded = tokio::task::spawn_blocking(move || Engine::load(&source, &options)).await;
     let engine = loaded
         .map_err(|error| Failure::caused("loading the model", &error))?
-        .map_err(|error| {
-            Failure::caused("loading the model", &error)
-                .code(error.code())
-                .hint(error.hint())
-        })?;
+        .map_err(|error| Failure::caused("loading the model", &error).code(error.code()))?;
     let info = engine.info();
     tracing::info!(
         name = info.name,

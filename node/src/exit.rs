@@ -74,10 +74,14 @@ impl Failure {
         }
     }
 
-    /// Sets the error's stable code, and prefixes the message with it.
+    /// Sets the error's stable code, and prefixes the message with it. Without a hint, the failure gets that of the catalogue.
     #[must_use]
     pub(crate) fn code(mut self, code: &str) -> Self {
         self.code = Some(code.to_owned());
+        let hint = ultrakv_base::errors::hint(code);
+        if self.hint.is_none() && !hint.is_empty() {
+            self.hint = Some(hint.to_owned());
+        }
         self.message = self
             .message
             .map(|message| format!("error[{code}]: {message}"));

@@ -9,7 +9,7 @@ use crate::boot::Running;
 pub(crate) fn bind(running: &Running) {
     let gpus = running.cluster.cache().gpu_report().devices;
     let gpus: Vec<_> = gpus.into_iter().map(|gpu| gpu.uuid).collect();
-    let rdma = running.cluster.rdma().unwrap_or_default().devices;
+    let rdma = running.cluster.admin().rdma().unwrap_or_default().devices;
     let rdma: Vec<_> = rdma.into_iter().map(|device| device.name).collect();
     if let Some(cores) = NearCores::of(Path::new("/"), &gpus, &rdma)
         && cores.bind_process()

@@ -164,7 +164,7 @@ async fn close_in_order(running: Running, grace: Grace) -> Result<(), Failure> {
 }
 
 async fn hand_over(cluster: &ClusterHandle, deadline: Deadline) {
-    let aside = cluster.step_aside(deadline).await;
+    let aside = cluster.admin().step_aside(deadline).await;
     if !aside.alone {
         let SteppedAside {
             handed_over,
@@ -182,8 +182,8 @@ async fn hand_over(cluster: &ClusterHandle, deadline: Deadline) {
                 "some slots were not handed over: other members take them over when this node's tenure expires"
             );
         }
-    } else if aside.kept > 0 && cluster.status().members.len() > 1 {
-        let fate = if !cluster.has_entry_log() || cluster.is_entry_log_failing() {
+    } else if aside.kept > 0 && cluster.admin().status().members.len() > 1 {
+        let fate = if !cluster.admin().has_entry_log() || cluster.admin().is_entry_log_failing() {
             "are lost"
         } else {
             "are unavailable until it restarts"

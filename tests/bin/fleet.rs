@@ -22,8 +22,8 @@ use ultrakv_cache::{
 };
 use ultrakv_cluster::NodeId;
 use ultrakv_cluster::block::{
-    BlockArenas, BlockLayout, BlockOptions, BlockParts, BlockReports, BlockService, Blocks,
-    NodeAvailability, RecordSink, SinkError,
+    BlockArenas, BlockLayout, BlockOptions, BlockParts, BlockReports, BlockService, Blocks, Branch,
+    Lookup, NodeAvailability, Placement, RecordSink, SinkError,
 };
 use ultrakv_cluster::directory::{Applied, Directory, decode};
 use ultrakv_cluster::peer::{Caller, MessageStream, PeerError, PeerMessage};
@@ -207,7 +207,15 @@ impl Member {
             folder.join(me.to_string()),
             blocks / 4 * 3 * u64::from(PAGE_BYTES),
         );
-        let disk = Disk::open(&folder, Some(disk_bytes), memory_bytes, plan.clock.clone())?;
+        let disk = Disk::open(
+            &folder,
+            &ultrakv_config::PersistenceSettings {
+                bytes_max: Some(disk_bytes),
+                ..Default::default()
+            },
+            memory_bytes,
+            plan.clock.clone(),
+        )?;
         let node = Node::start_in(plan, Some(disk.clone()), Gpus::default(), None).await?;
         let arena = node.cache().open_arena();
         disk.set_domains([(arena, TAG)].into());
@@ -282,11 +290,34 @@ impl Member {
             ttl_ms: None,
         });
         let (puts, deadline): (Vec<BlockPut>, _) = (puts.collect(), self.deadline());
-        let stored = self
-            .router
-            .store_chain(&self.domain, chain, &puts, Affinity::Node, deadline);
         let is_new = |stored: &&Stored| matches!(stored, Stored::Copies(_));
-        Ok(stored.await?.iter().filter(is_new).count())
+        let mut rest = puts.as_slice();
+        let mut count = 0;
+        while let Some(put) = rest.first() {
+            let branch = Branch {
+                chain,
+                first: chain.len() - rest.len(),
+                block_bytes: put.header.payload_bytes,
+                affinity: Affinity::Node,
+                is_attachment: false,
+            };
+            let writer = self
+                .router
+                .write(&self.domain, Placement::Branch(branch), deadline);
+            let mut writer = writer.await?;
+            let part;
+            (part, rest) = rest.split_at(rest.len().min(writer.room()));
+            for run in part.chunks(BlockOptions::default().frame_blocks_max) {
+                count += writer
+                    .put(run, deadline)
+                    .await?
+                    .iter()
+                    .filter(is_new)
+                    .count();
+            }
+            writer.publish(0, deadline).await;
+        }
+        Ok(count)
     }
 }
 
@@ -321,16 +352,17 @@ async fn replay(
         let chain = namespace.chain(names);
         fleet.probed.lock().clear();
         let router = &engine.router;
-        let found = router.locate_chain(
-            &engine.domain,
-            (&chain, 0),
-            Affinity::Machine,
-            engine.deadline(),
-        );
-        let found = found.await?;
+        let lookup = Lookup::Prefix {
+            chain: &chain,
+            start: 0,
+            place_for: Some(Affinity::Machine),
+        };
+        let found = router
+            .locate(&engine.domain, lookup, engine.deadline())
+            .await?;
         probed += fleet.probed.lock().len();
         let mut loaded = 0;
-        for holders in found.holders.chunk_by(PartialEq::eq) {
+        for holders in Vec::from_iter(found.leading()).chunk_by(PartialEq::eq) {
             let holder = member(*holders.first().context("no holder")?)?;
             let part = chain
                 .get(loaded..loaded + holders.len())

@@ -60,17 +60,6 @@ impl TierError {
             Self::OutOfRange { .. } => "tier_out_of_range",
         }
     }
-
-    /// Returns a suggested fix for the operator.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Io { .. } => {
-                "check the process's limits on memory, open files and memory mappings"
-            }
-            Self::OutOfRange { .. } => "this is a bug in the node: report it with the log",
-        }
-    }
 }
 
 /// Allocates arena memory. All incarnations of a shard share one device.

@@ -5,6 +5,7 @@ use std::path::Path;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::OnceCell;
+use ultrakv_base::errors;
 use ultrakv_config::CacheSettings;
 use ultrakv_gpu::Pinning;
 use ultrakv_gpu::{Gpu, GpuInfo, Unavailable};
@@ -192,7 +193,7 @@ fn problem(why: &Unavailable, detail: String, is_requested: bool) -> GpuProblem 
     GpuProblem {
         code: why.code(),
         detail,
-        hint: why.hint(),
+        hint: errors::hint(why.code()),
         is_warning: is_requested || !is_absent,
     }
 }

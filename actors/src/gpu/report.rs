@@ -1,6 +1,7 @@
 //! Status reports of the GPU tier.
 
 use serde::Serialize;
+use ultrakv_base::errors;
 use ultrakv_gpu::{Fallback, Pinning};
 
 use super::{GpuProblem, GpuTier};
@@ -91,7 +92,7 @@ impl GpuTier {
                     fallbacks.push(GpuProblem {
                         code: feature.code(),
                         detail: format!("GPU {}: {reason}", gpu.info().ordinal),
-                        hint: feature.hint(),
+                        hint: errors::hint(feature.code()),
                         is_warning: true,
                     });
                 }

@@ -224,7 +224,7 @@ impl GpuShard {
         }
         let incarnation = index.incarnation.ok_or(RequestError::Stopped)?;
         Ok(BlockPage {
-            life: incarnation,
+            boot: incarnation,
             blocks,
             next,
         })

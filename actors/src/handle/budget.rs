@@ -93,22 +93,6 @@ impl BudgetError {
             Self::Request(error) => error.code(),
         }
     }
-
-    /// Returns a suggested fix for the caller.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::TooSmall { .. } => {
-                "request a larger budget, or start the node with fewer shards (cache.devices)"
-            }
-            Self::TooLarge { .. } => "set cache.bytes_max and restart the node",
-            Self::Entries { .. } => "lower entry_bytes together with bytes",
-            Self::Pinned { .. } => {
-                "unpin blocks or delete entries first, or request a larger budget"
-            }
-            Self::Request(error) => error.hint(),
-        }
-    }
 }
 
 impl CacheHandle {

@@ -20,7 +20,7 @@ impl CacheHandle {
 
     /// Returns the handle to a shard's extension; `None` if there is no such shard.
     #[must_use]
-    pub fn guest(&self, shard: usize) -> Option<ExtensionPort> {
+    pub fn extension(&self, shard: usize) -> Option<ExtensionPort> {
         let port = self.inner.shards.get(shard)?;
         Some(ExtensionPort::new(Arc::clone(port)))
     }

@@ -69,15 +69,6 @@ impl PutError {
             Self::Request(error) => error.code(),
         }
     }
-
-    /// Returns a suggested fix for the caller.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Refused(why) => why.hint(),
-            Self::Request(error) => error.hint(),
-        }
-    }
 }
 
 /// A shard's response to a request for pages.

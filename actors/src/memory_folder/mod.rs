@@ -58,20 +58,6 @@ impl MemoryFolderError {
             Self::Io(_) => "memory_path_unavailable",
         }
     }
-
-    /// Returns a suggested fix for the operator.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::NotMemory => "mount a tmpfs there, or correct cache.memory_path",
-            Self::TooSmall { .. } => {
-                "enlarge the mount, the memory limit or the pool of huge pages, or lower cache.bytes_max"
-            }
-            Self::Io(_) => {
-                "stop the node that uses the folder, make it writable for this user, or correct cache.memory_path"
-            }
-        }
-    }
 }
 
 fn is_full(error: &io::Error) -> bool {

@@ -101,28 +101,13 @@ impl Observer for Announcer {
 }
 
 impl Disk {
-    /// Opens the disk tier's folder and checks its format. Without `bytes_max`, the budget is derived from `memory_bytes`. Does blocking
-    /// I/O.
-    ///
-    /// # Errors
-    /// If the folder cannot be used, or has a newer format.
-    pub fn open(
-        path: &Path,
-        bytes_max: Option<u64>,
-        memory_bytes: u64,
-        clock: Clock,
-    ) -> Result<Self, OpenError> {
-        let mut settings = PersistenceSettings::default();
-        settings.bytes_max = bytes_max;
-        Self::from_settings(path, &settings, memory_bytes, clock)
-    }
-
-    /// As [`Disk::open`], with all settings of the disk tier. The blocks are in their `block_paths`, if there are any. These may include
+    /// Opens the disk tier's folder and checks its format. Without a size in the settings, the budget is derived from `memory_bytes`.
+    /// Does blocking I/O. The blocks are in the settings' `block_paths`, if there are any. These may include
     /// `path`. The tier runs without one that cannot be used.
     ///
     /// # Errors
     /// If `path` cannot be used, a folder has a newer format, or two block folders are the same.
-    pub fn from_settings(
+    pub fn open(
         path: &Path,
         settings: &PersistenceSettings,
         memory_bytes: u64,
@@ -416,7 +401,7 @@ impl Disk {
         let (folder, cursor) = self.store().split_cursor(from);
         let next = self.store().get(folder).announce(cursor, blocks_max);
         Ok(BlockPage {
-            life: incarnation,
+            boot: incarnation,
             blocks: Vec::new(),
             next: self.store().next_cursor(from, next),
         })
@@ -440,7 +425,7 @@ impl Disk {
             .unwrap_or_default();
         let listed = records.iter().filter_map(|record| self.listed(record));
         Ok(BlockPage {
-            life: self.incarnation()?,
+            boot: self.incarnation()?,
             blocks: listed.collect(),
             next: self.store().next_cursor(from, next),
         })

@@ -170,12 +170,6 @@ impl UnknownPolicy {
     pub const fn code(&self) -> &'static str {
         "unknown_policy"
     }
-
-    /// A suggested fix for the operator.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        "run `ultrakv config check` to list the valid values of cache.policy"
-    }
 }
 
 /// One shard's part of the node's startup configuration.

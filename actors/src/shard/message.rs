@@ -160,7 +160,7 @@ impl ShardMsg {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockPage {
     /// The shard incarnation that listed the blocks.
-    pub life: BootId,
+    pub boot: BootId,
     /// The readable blocks on this page of the listing.
     pub blocks: Vec<Listed>,
     /// The cursor of the next page; `None` after the last.

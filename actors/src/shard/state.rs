@@ -238,7 +238,7 @@ impl ShardState {
         let mut context = ExtensionContext {
             now: self.link.port.clock.now(),
             shard,
-            life: incarnation,
+            boot: incarnation,
             entries: self.shard.entries(&mut effects),
         };
         step(&mut **extension, &mut context);
@@ -426,7 +426,7 @@ impl ShardState {
             unreachable!("{effect:?} is no list of blocks")
         };
         BlockPage {
-            life: self.incarnation.boot_id,
+            boot: self.incarnation.boot_id,
             blocks,
             next,
         }

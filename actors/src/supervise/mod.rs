@@ -7,6 +7,7 @@ mod child;
 mod intensity;
 mod supervisor;
 mod tree;
+mod worker;
 
 #[cfg(test)]
 mod tests;
@@ -18,3 +19,4 @@ pub use intensity::{
 pub(crate) use supervisor::{Supervisor, SupervisorArgs, SupervisorContext, SupervisorMsg};
 pub(crate) use tree::Tree;
 pub use tree::{ActorInfo, ActorState};
+pub use worker::{Failed, worker};

@@ -17,10 +17,11 @@ use crate::{ActorState, Clock, Disk, DiskError, DiskStatus};
 const MEMORY_BYTES: u64 = 32 * BLOCK_BYTES;
 
 fn in_folders(block_paths: &[PathBuf], bytes_max: Option<u64>) -> PersistenceSettings {
-    let mut settings = PersistenceSettings::default();
-    settings.block_paths = block_paths.to_vec();
-    settings.bytes_max = bytes_max;
-    settings
+    PersistenceSettings {
+        block_paths: block_paths.to_vec(),
+        bytes_max,
+        ..Default::default()
+    }
 }
 
 async fn start(storage: &Arc<Simulated>, shards: u32) -> (Rig, Disk) {
@@ -83,7 +84,18 @@ async fn a_chain_of_ten_times_the_memory_is_whole_and_stays_so_after_a_restart()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_chain_whose_load_has_begun_outlasts_later_ones_on_disk() {
     let folder = tempfile::tempdir().unwrap();
-    let open = |clock| Disk::open(folder.path(), Some(256 * BLOCK_BYTES), 0, clock).unwrap();
+    let open = |clock| {
+        Disk::open(
+            folder.path(),
+            &PersistenceSettings {
+                bytes_max: Some(256 * BLOCK_BYTES),
+                ..Default::default()
+            },
+            0,
+            clock,
+        )
+        .unwrap()
+    };
     let (rig, disk) = start_on(plan(MEMORY_BYTES, 1), open).await;
     let chains = [1, 2, 3, 4].map(|seed| rig.chain(seed, 80));
     for (number, chain) in chains.iter().enumerate() {
@@ -270,7 +282,7 @@ async fn a_chain_stays_in_one_of_the_real_folders_that_can_be_opened() {
     let paths = ["main", "a", "file/b"].map(|name| root.path().join(name));
     std::fs::write(root.path().join("file"), "").unwrap();
     let settings = in_folders(&paths, Some(60 << 20));
-    let open = |clock| Disk::from_settings(&paths[0], &settings, 0, clock).unwrap();
+    let open = |clock| Disk::open(&paths[0], &settings, 0, clock).unwrap();
     let (rig, disk) = start_on(plan(MEMORY_BYTES, 1), open).await;
     let chain = rig.chain(1, 320);
     rig.put_chain(&chain).await;
@@ -293,7 +305,7 @@ fn two_paths_of_one_folder_are_refused() {
     std::os::unix::fs::symlink(root.path(), path("link")).unwrap();
     for name in ["main", "other"] {
         let paths: [PathBuf; 2] = [path(name), path("link").join(name)];
-        let opened = Disk::from_settings(
+        let opened = Disk::open(
             &path("main"),
             &in_folders(&paths, None),
             0,

@@ -113,7 +113,7 @@ pub(super) fn admit(cache: &CacheHandle) -> Arc<ExtensionStats> {
 impl Rig {
     fn port(&self, key: &[u8]) -> ExtensionPort {
         let shard = usize::from(key[0]) % self.cache.shards();
-        self.cache.guest(shard).expect("a shard")
+        self.cache.extension(shard).expect("a shard")
     }
 
     /// Stores an entry through the test extension of its shard.
@@ -328,5 +328,5 @@ async fn entry_partitions_are_spread_over_the_shards_by_weight_and_stay_there() 
     let shard = |slot| rig.cache.box_shard(EntryBox(slot));
     let second = (0..SLOT_COUNT).filter(|slot| shard(*slot) == 1).count();
     assert!((11_900..12_700).contains(&second), "{second} of 16384");
-    assert!(rig.cache.guest(2).is_none());
+    assert!(rig.cache.extension(2).is_none());
 }

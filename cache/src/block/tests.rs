@@ -1,6 +1,7 @@
 //! Tests of the block header: golden bytes, decoding of arbitrary input, and the changes that the checksum detects.
 
 use proptest::prelude::*;
+use ultrakv_base::errors;
 
 use super::*;
 use crate::layout::{BlockKind, Dtype};
@@ -77,7 +78,7 @@ fn decode_reports_why_a_header_is_invalid() {
         let mut bytes = good;
         bytes[at] = byte;
         assert_eq!(BlockHeader::decode(&bytes), Err(want), "byte {at}");
-        assert!(!want.code().is_empty() && !want.hint().is_empty());
+        assert!(!want.code().is_empty() && !errors::hint(want.code()).is_empty());
     };
     check(0, 9, HeaderError::Version { version: 9 });
     check(1, 9, HeaderError::Codec { codec: 9 });

@@ -220,14 +220,6 @@ impl DecodeError {
             Self::Stream => "decode_stream",
         }
     }
-
-    /// A hint on how to resolve the error.
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Output => "pass a buffer of `plain_bytes` bytes, or of one layer's share of them",
-            _ => "the bytes are corrupt; treat the block as a miss",
-        }
-    }
 }
 
 /// Why a payload cannot be encoded again.

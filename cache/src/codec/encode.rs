@@ -317,15 +317,4 @@ impl EncodeError {
             Self::Upwards { .. } => "encode_upwards",
         }
     }
-
-    /// A hint on how to resolve the error.
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Length { .. } | Self::Layout => {
-                "pass the values of a whole block, in the order that its layout defines"
-            }
-            Self::Large { .. } => "use fewer tokens per block; a layer is limited to 2 GiB",
-            Self::Upwards { .. } => "encode from the exact block, or choose a coarser codec",
-        }
-    }
 }

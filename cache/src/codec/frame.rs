@@ -354,16 +354,4 @@ impl FrameError {
             Self::Checksum => "frame_checksum",
         }
     }
-
-    /// A hint on how to resolve the error.
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Version { .. } | Self::Codec { .. } | Self::Layout => {
-                "a newer version wrote this payload; let it be recomputed, or upgrade this node"
-            }
-            Self::Short | Self::Header | Self::Table | Self::Checksum => {
-                "the bytes are corrupt or are not an encoded payload; treat the block as a miss"
-            }
-        }
-    }
 }

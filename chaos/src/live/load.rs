@@ -33,14 +33,14 @@ pub trait Traffic: Sync {
 #[derive(Debug, Clone)]
 pub struct HttpTraffic {
     /// The HTTP client for the node under test.
-    pub door: HttpClient,
+    pub client: HttpClient,
     /// The run's seed, which makes its names and contents differ from every other run's.
     pub seed: u64,
 }
 
 impl HttpTraffic {
     pub(super) const fn http(&self) -> &HttpClient {
-        &self.door
+        &self.client
     }
 
     fn entry_path(&self, key: u32) -> String {

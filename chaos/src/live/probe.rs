@@ -91,7 +91,7 @@ pub enum ProbeRequest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProbeSample {
     /// The index of the node that the request was sent to.
-    pub door: usize,
+    pub node: usize,
     /// The request that the probe made.
     pub wish: ProbeRequest,
     /// When the request was sent.
@@ -111,7 +111,7 @@ pub struct ProbeSamples {
 /// The requests that are repeated against one node.
 pub struct Probe<'run> {
     /// The index of the probed node.
-    pub door: usize,
+    pub node: usize,
     /// The client for the probed node.
     pub traffic: &'run dyn Traffic,
     /// The keys of the entries to probe. Each is written and read by a client of its own.
@@ -145,7 +145,7 @@ impl ProbeContext<'_> {
     fn record_sample(&self, node: usize, request: ProbeRequest, began: Us, succeeded: bool) {
         let ended = self.timeline.now();
         self.sightings.seen.lock().push(ProbeSample {
-            door: node,
+            node,
             wish: request,
             began,
             ended,
@@ -164,7 +164,7 @@ impl<'run> Probe<'run> {
         'run: 'scope,
     {
         let Self {
-            door: node,
+            node,
             traffic,
             keys,
             blocks,
@@ -326,7 +326,7 @@ impl ProbeSamples {
 
 impl ProbeSample {
     fn is(&self, node: usize, request: ProbeRequest) -> bool {
-        self.door == node && self.wish == request
+        self.node == node && self.wish == request
     }
 }
 
@@ -340,7 +340,7 @@ mod tests {
         let samples = ProbeSamples::default();
         for (node, request, began, ended) in rows {
             samples.seen.lock().push(ProbeSample {
-                door: *node,
+                node: *node,
                 wish: *request,
                 began: *began * MS,
                 ended: *ended * MS,

@@ -379,7 +379,7 @@ impl RoundState {
     fn probe<'run>(&'run self, node: usize, traffic: &'run HttpTraffic) -> Probe<'run> {
         let keys = self.plan.keys.iter().filter(|(of, _)| *of == node);
         Probe {
-            door: node,
+            node,
             traffic,
             keys: keys.flat_map(|(_, keys)| keys.clone()).collect(),
             blocks: &self.plan.blocks,
@@ -520,7 +520,7 @@ mod tests {
                 stop: &stop,
             };
             let probe = Probe {
-                door: 0,
+                node: 0,
                 traffic: &slow,
                 keys: vec![1],
                 blocks: &[],

@@ -172,7 +172,7 @@ impl Testbed {
             within,
             ..self.cluster.process(at)?.http()
         };
-        Ok(HttpTraffic { door: http, seed })
+        Ok(HttpTraffic { client: http, seed })
     }
 }
 

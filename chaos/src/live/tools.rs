@@ -386,7 +386,7 @@ fn load_and_record(seed: u64) -> Result<String> {
     node.start()?;
     let record = Recorder::new(&Clock::machine());
     let traffic = HttpTraffic {
-        door: node.http(),
+        client: node.http(),
         seed,
     };
     let targets: [&dyn Traffic; 1] = [&traffic];

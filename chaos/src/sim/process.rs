@@ -359,12 +359,8 @@ impl Process {
 
     fn apply(&mut self, index: u64, command: &Command) {
         let is_done = self.table.apply(index, command);
-        if let (
-            Some(granting),
-            Command::NodeDown {
-                life: incarnation, ..
-            },
-        ) = (&mut self.granting, command)
+        if let (Some(granting), Command::NodeDown { incarnation, .. }) =
+            (&mut self.granting, command)
         {
             // The command has taken effect or never will, since the index that it compares with has changed.
             granting.grantor.decided(*incarnation);

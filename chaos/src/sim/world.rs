@@ -656,10 +656,7 @@ impl World {
 }
 
 fn member_state(table: &Table, command: &Command) -> Option<MemberState> {
-    let (Command::MemberState {
-        life: incarnation, ..
-    }
-    | Command::MemberLeave { life: incarnation }) = command
+    let (Command::MemberState { incarnation, .. } | Command::MemberLeave { incarnation }) = command
     else {
         return None;
     };

@@ -24,7 +24,7 @@ mod users;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
@@ -35,7 +35,6 @@ use ultrakv_actors::{CacheHandle, Domain, DomainTag, Entropy};
 use ultrakv_cache::BlockKey;
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_cluster_transport::peer::Callers;
-use ultrakv_config::PromptSettings;
 use ultrakv_wire::NodeId;
 
 pub use self::curve::CurvePoint;
@@ -82,7 +81,7 @@ pub struct Prompts {
     node: NodeParts,
     /// The runtime of the client listeners.
     runtime: tokio::runtime::Handle,
-    settings: ArcSwap<PromptSettings>,
+    upgrades_salts: AtomicBool,
     explains: AtomicBool,
     queue: Mutex<report::Queue>,
     /// Ends the reporter's wait.
@@ -116,7 +115,7 @@ impl Prompts {
         Arc::new(Self {
             node,
             runtime: tokio::runtime::Handle::current(),
-            settings: ArcSwap::default(),
+            upgrades_salts: AtomicBool::new(false),
             explains: AtomicBool::new(false),
             engines_without_users: Mutex::default(),
             queue: Mutex::default(),
@@ -136,15 +135,9 @@ impl Prompts {
         })
     }
 
-    /// Replaces the default settings.
-    pub fn configure(&self, settings: PromptSettings) {
-        self.settings.store(Arc::new(settings));
-    }
-
-    /// The present settings.
-    #[must_use]
-    pub fn settings(&self) -> Arc<PromptSettings> {
-        self.settings.load_full()
+    /// Sets whether services that an earlier release created also get salts that name them.
+    pub fn set_upgrades_salts(&self, is_on: bool) {
+        self.upgrades_salts.store(is_on, Ordering::Relaxed);
     }
 
     /// Sends this node's reports, releases the prompts that expire and hands the rest over in a drain, until it is dropped.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
+use std::sync::atomic::Ordering;
 use ultrakv_actors::DomainTag;
 use ultrakv_cache::{UserId, UserKeys};
 use ultrakv_cluster_protocol::metadata::{self, user_of};
@@ -83,7 +84,7 @@ impl Prompts {
     pub fn named_salt(&self, service: &str, cache_salt: &str) -> Option<String> {
         let view = self.node.consensus.view();
         let keys = view.services().find(service)?.1.key_source();
-        let is_named = keys.secret.has_named_salts() || self.settings.load().upgrade_salts;
+        let is_named = keys.secret.has_named_salts() || self.upgrades_salts.load(Ordering::Relaxed);
         is_named.then(|| keys.server_salt(cache_salt))
     }
 }

@@ -77,7 +77,8 @@ pub struct DirectoryStats {
     /// Holders with an invalidated incarnation that are not yet swept.
     pub void_holders: u64,
     /// The number of live shard incarnations that the directory knows.
-    pub lives: u64,
+    #[serde(rename = "lives")]
+    pub incarnations: u64,
     /// The bytes charged against the directory's memory limit.
     pub charged_bytes: u64,
     /// The directory's memory limit.

@@ -97,15 +97,6 @@ impl PlanError {
             Self::Copies { .. } => "plan_copies",
         }
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::NoNode => "start another node, or stop draining the last one",
-            Self::Copies { .. } => "set the number of copies within its bounds",
-        }
-    }
 }
 
 /// The planner's input, derived from the members' states alone. A joining or down member keeps its slots.

@@ -50,25 +50,6 @@ impl ControlError {
         }
     }
 
-    /// Advice on how to fix the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::NotLeader { .. } => "send the request to the leader",
-            Self::Unavailable => {
-                "check in the cluster status that a majority of the voters is running and reachable"
-            }
-            Self::Busy | Self::Deadline => "try again after a moment",
-            Self::Unknown => {
-                "check the current state before retrying: the change may have been applied"
-            }
-            Self::TooLarge => "propose fewer or smaller commands at once",
-            Self::Fatal { .. } => {
-                "find the first consensus error in this node's log, then restart the node"
-            }
-        }
-    }
-
     /// Whether it is certain that nothing was or will be applied.
     #[must_use]
     pub const fn is_certain(&self) -> bool {

@@ -105,23 +105,6 @@ impl ConsensusError {
             Self::Restore { .. } => "raft_restore",
         }
     }
-
-    /// Advice on how to fix the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Log(error) => error.hint(),
-            Self::Snapshot(_) => {
-                "check that node.data has free space and can be written, and run the build that wrote it; for damage, see docs/operations.md"
-            }
-            Self::Timing { .. } => {
-                "choose values with heartbeat < shortest election timeout < longest"
-            }
-            Self::Restore { .. } => {
-                "check that node.data has free space and can be written, and run the build that wrote it; for damage, see docs/operations.md"
-            }
-        }
-    }
 }
 
 /// The state that the handle's clones and loops share.
@@ -360,7 +343,7 @@ impl Consensus {
             match outcome {
                 Outcome::Refused(Refusal::FoundedAlready) | Outcome::Applied(_) => {}
                 Outcome::Refused(refusal) => return Ok(Err(refusal)),
-                Outcome::Stale(_) => return Ok(Err(Refusal::OtherLife)),
+                Outcome::Stale(_) => return Ok(Err(Refusal::OtherIncarnation)),
             }
         }
         Ok(Ok(()))

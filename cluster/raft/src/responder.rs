@@ -13,6 +13,7 @@ use openraft::Snapshot;
 use openraft::raft::AppendEntriesResponse;
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt as _;
+use ultrakv_base::errors;
 use ultrakv_base::to_u64;
 use ultrakv_cluster_transport::peer::{MessageStream, PeerError, PeerMessage, Refused};
 use ultrakv_wire::NodeId;
@@ -35,7 +36,11 @@ fn stopped(error: &dyn std::fmt::Display) -> Refused {
 }
 
 fn broken(error: &PeerError) -> Refused {
-    refuse("raft_snapshot_broken", &error.to_string(), error.hint())
+    refuse(
+        "raft_snapshot_broken",
+        &error.to_string(),
+        errors::hint(error.code()),
+    )
 }
 
 fn disk_error(error: &std::io::Error) -> Refused {

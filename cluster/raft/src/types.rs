@@ -123,12 +123,6 @@ impl BatchTooLarge {
     pub const fn code(&self) -> &'static str {
         "raft_batch_too_large"
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        "propose the commands in smaller batches"
-    }
 }
 
 impl Batch {

@@ -15,7 +15,7 @@ use ultrakv_cluster_protocol::metadata::{
 use ultrakv_cluster_raft::ControlError;
 use ultrakv_wire::NodeId;
 
-use crate::handle::ClusterHandle;
+use super::Admin;
 
 /// Interval between polls of the other nodes' applied index. They receive a change with the next heartbeat.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -83,30 +83,15 @@ impl AccessError {
             Self::Unsaved => "change_unsaved",
         }
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Refused(refusal) => refusal.hint(),
-            Self::Unordered(error) => error.hint(),
-            Self::Unconfirmed { .. } => {
-                "repeat the request to confirm the change, which is safe; a node that is cut off accepts no token after 5 s"
-            }
-            Self::Unsaved => {
-                "check the disk of node.data and persistence.path, and repeat the request"
-            }
-        }
-    }
 }
 
-impl ClusterHandle {
+impl Admin {
     /// Makes the committed changes of tokens, pins, quotas and strategies outlast this run.
     ///
     /// # Errors
     /// [`AccessError::Unsaved`].
     pub async fn save_changes(&self, deadline: Deadline) -> Result<(), AccessError> {
-        let is_saved = self.inner.stores.save_changes(deadline).await;
+        let is_saved = self.stores.save_changes(deadline).await;
         is_saved.then_some(()).ok_or(AccessError::Unsaved)
     }
 
@@ -116,7 +101,7 @@ impl ClusterHandle {
         if !self.metadata_fresh() {
             return TokenStatus::Unsure;
         }
-        let local = &self.inner.local;
+        let local = &self.local;
         let view = local.consensus.view();
         let Some(token) = view.access().token(digest) else {
             return TokenStatus::Unknown;
@@ -136,13 +121,13 @@ impl ClusterHandle {
     /// must not authenticate clients from its metadata. Always true for a single-node cluster.
     #[must_use]
     pub fn metadata_fresh(&self) -> bool {
-        self.inner.local.transports.is_none() || self.inner.tenures.metadata_fresh()
+        self.local.transports.is_none() || self.tenures.metadata_fresh()
     }
 
     /// Returns all tokens in this node's metadata by digest, including expired ones.
     #[must_use]
     pub fn tokens(&self) -> BTreeMap<TokenDigest, Arc<TokenRecord>> {
-        let view = self.inner.local.consensus.view();
+        let view = self.local.consensus.view();
         let tokens = view.access().tokens();
         tokens
             .map(|(digest, token)| (*digest, Arc::clone(token)))
@@ -192,7 +177,7 @@ impl ClusterHandle {
     /// The quota of every service that has one.
     #[must_use]
     pub fn quotas(&self) -> BTreeMap<String, QuotaRecord> {
-        let view = self.inner.local.consensus.view();
+        let view = self.local.consensus.view();
         let quotas = view.access().quotas();
         quotas
             .map(|(service, quota)| (service.to_owned(), *quota))
@@ -202,7 +187,7 @@ impl ClusterHandle {
     /// The quota of a service; without one it has no limits. Local, and cheap enough for every request.
     #[must_use]
     pub fn quota(&self, service: &str) -> QuotaRecord {
-        let view = self.inner.local.consensus.view();
+        let view = self.local.consensus.view();
         view.access().quota(service).copied().unwrap_or_default()
     }
 
@@ -236,7 +221,7 @@ impl ClusterHandle {
         change: impl Fn(&Access) -> Command,
         deadline: Deadline,
     ) -> Result<(Done, u64), AccessError> {
-        let consensus = &self.inner.local.consensus;
+        let consensus = &self.local.consensus;
         loop {
             consensus.read_point(deadline).await?;
             let command = change(consensus.view().access());
@@ -261,8 +246,8 @@ impl ClusterHandle {
         propagation: Propagation,
         deadline: Deadline,
     ) -> Result<(), AccessError> {
-        let local = &self.inner.local;
-        let lease_end = local.clock.deadline(self.inner.tenures.metadata_lease());
+        let local = &self.local;
+        let lease_end = local.clock.deadline(self.tenures.metadata_lease());
         loop {
             let poll_deadline = deadline.min(local.clock.deadline(POLL_TIMEOUT));
             let reports = self.reports(poll_deadline).await.into_iter();

@@ -4,7 +4,7 @@ use ultrakv_base::to_u64;
 use ultrakv_cluster_protocol::directory::INCARNATIONS_MAX;
 use ultrakv_cluster_protocol::metadata::MEMBERS_MAX;
 
-use crate::handle::ClusterHandle;
+use super::Admin;
 use crate::local::LocalNode;
 
 /// The name of the directory's limit in bytes.
@@ -57,7 +57,7 @@ impl LocalNode {
             },
             Limit {
                 name: "directory_shards",
-                used: stats.lives,
+                used: stats.incarnations,
                 max: to_u64(INCARNATIONS_MAX),
                 effect: "the directory lists no blocks of further nodes, disk tiers and GPUs",
                 advice: "remove members that are down with `ultrakv node forget`, or split the cluster",
@@ -75,10 +75,10 @@ impl LocalNode {
     }
 }
 
-impl ClusterHandle {
+impl Admin {
     /// The limits that a growing cluster can reach; none on a standalone node.
     #[must_use]
     pub fn limits(&self) -> Vec<Limit> {
-        self.inner.local.limits()
+        self.local.limits()
     }
 }

@@ -6,7 +6,7 @@ use metrics::Counter;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::handle::ClusterHandle;
+use super::Admin;
 use crate::prompt::model_row;
 
 /// The lookups of one model at one node, since the node started.
@@ -30,10 +30,10 @@ type Row = (ModelLookups, [Counter; 2]);
 #[derive(Debug, Default)]
 pub(crate) struct LookupCounters(Mutex<BTreeMap<String, BTreeMap<String, Row>>>);
 
-impl ClusterHandle {
+impl Admin {
     /// Counts an engine's lookup of a prompt.
     pub fn count_lookup(&self, service: &str, model: &str, (hit, missed): (u64, u64)) {
-        let mut services = self.inner.lookups.0.lock();
+        let mut services = self.lookups.0.lock();
         let (_, (counts, [hits, misses])) = model_row(&mut services, service, model, |model| {
             let counter = |result: &'static str| metrics::counter!("ultrakv_engine_tokens_total", "service" => service.to_owned(), "model" => model.to_owned(), "result" => result);
             let counts = ModelLookups {
@@ -52,7 +52,7 @@ impl ClusterHandle {
     /// The lookups that engines sent to this node.
     #[must_use]
     pub fn model_lookups(&self) -> Vec<ModelLookups> {
-        let services = self.inner.lookups.0.lock();
+        let services = self.lookups.0.lock();
         let rows = services.values().flat_map(BTreeMap::values);
         rows.map(|(counts, _)| counts.clone()).collect()
     }

@@ -15,8 +15,9 @@ use ultrakv_cluster_protocol::{metadata, placement};
 use ultrakv_wire::{Incarnation, NodeId};
 
 pub use self::error::OperateError;
-use crate::handle::ClusterHandle;
-use crate::membership::{Origin, Phase};
+use super::Admin;
+use crate::membership::Phase;
+use crate::plan::Origin;
 
 /// How long a wait for a metadata change lasts before the condition is checked again.
 const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
@@ -133,11 +134,11 @@ pub struct SteppedAside {
     pub alone: bool,
 }
 
-impl ClusterHandle {
+impl Admin {
     /// Returns the current and the target placement of the slots.
     #[must_use]
     pub fn layout(&self) -> LayoutReport {
-        let local = &self.inner.local;
+        let local = &self.local;
         let view = local.consensus.view();
         let slots = view.slots();
         let counts = slots.counts();
@@ -172,14 +173,14 @@ impl ClusterHandle {
     }
 
     fn copies(&self) -> usize {
-        let member = self.inner.plan.member.as_ref();
+        let member = self.plan.member.as_ref();
         member.map_or(1, |member| member.rebalancer.copies)
     }
 
     /// Returns all jobs in the metadata, newest first.
     #[must_use]
     pub fn jobs(&self) -> Vec<JobReport> {
-        let view = self.inner.local.consensus.view();
+        let view = self.local.consensus.view();
         let mut jobs: Vec<_> = view.jobs().iter().collect();
         jobs.sort_by_key(|job| std::cmp::Reverse((job.created_unix_ms, job.id)));
         jobs.into_iter().map(|job| self.report(job)).collect()
@@ -190,7 +191,7 @@ impl ClusterHandle {
     /// # Errors
     /// If the metadata has no such job.
     pub fn job(&self, id: JobId) -> Result<JobReport, OperateError> {
-        let view = self.inner.local.consensus.view();
+        let view = self.local.consensus.view();
         let job = view.jobs().get(id).map(|job| self.report(job));
         job.ok_or(OperateError::UnknownJob(id))
     }
@@ -237,7 +238,7 @@ impl ClusterHandle {
         throttle_bytes_per_second: Option<u64>,
         deadline: Deadline,
     ) -> Result<JobReport, OperateError> {
-        if self.inner.cluster_name.is_none() {
+        if self.cluster_name.is_none() {
             return Err(OperateError::NoCluster);
         }
         self.refresh_metadata(deadline).await?;
@@ -285,11 +286,11 @@ impl ClusterHandle {
         seeds: &[String],
         deadline: Deadline,
     ) -> Result<JoinReport, OperateError> {
-        let local = &self.inner.local;
-        let Some(cluster) = self.inner.cluster_name.clone() else {
+        let local = &self.local;
+        let Some(cluster) = self.cluster_name.clone() else {
             return Err(OperateError::NoCluster);
         };
-        if *self.inner.joining.phase.borrow() == Phase::Member {
+        if *self.joining.phase.borrow() == Phase::Member {
             return Err(OperateError::Member { cluster });
         }
         for seed in seeds {
@@ -300,28 +301,28 @@ impl ClusterHandle {
                 return Err(OperateError::BadSeed { seed: seed.clone() });
             }
         }
-        let mut phase = self.inner.joining.phase.subscribe();
-        *self.inner.joining.origin.lock() = Origin::Join(seeds.to_vec());
+        let mut phase = self.joining.phase.subscribe();
+        *self.joining.origin.lock() = Origin::Join(seeds.to_vec());
         // Wakes the reconciler, which starts the join.
-        self.inner.joining.stepping_aside.send_if_modified(|_| true);
+        self.joining.stepping_aside.send_if_modified(|_| true);
         let left = local.clock.remaining(deadline);
         let joined = phase.wait_for(|phase| matches!(phase, Phase::Member | Phase::TooOld(_)));
         if tokio::time::timeout(left, joined).await.is_err() {
-            let phase = self.inner.joining.phase.borrow().clone();
+            let phase = self.joining.phase.borrow().clone();
             let reason = match phase {
                 Phase::Entering { reason } => reason,
                 _ => "no answer in time".to_owned(),
             };
             return Err(OperateError::NoSeed { reason });
         }
-        if let Some(error) = self.inner.joining.refusal() {
+        if let Some(error) = self.joining.refusal() {
             return Err(error.into());
         }
         // The join job is created a few commits later, once the node is up.
         let is_mine = |job: &JobReport| job.kind == JobKind::Join && job.node_id == Some(local.me);
         let is_assigned = || {
-            if self.inner.plan.is_blocks_only() {
-                return self.is_up();
+            if self.plan.is_blocks_only() {
+                return self.local.is_up();
             }
             let view = local.consensus.view();
             let counts = view.slots().counts().get(&local.me);
@@ -355,7 +356,7 @@ impl ClusterHandle {
         if !self.has_another(node) {
             return Err(OperateError::LastMember(node));
         }
-        let view = self.inner.local.consensus.view();
+        let view = self.local.consensus.view();
         let counts = view.slots().counts().get(&node);
         let holds = counts.is_some_and(|counts| counts.owned + counts.following > 0);
         if state != MemberState::Draining || holds {
@@ -379,7 +380,7 @@ impl ClusterHandle {
         deadline: Deadline,
     ) -> Result<LayoutReport, OperateError> {
         self.refresh_metadata(deadline).await?;
-        let view = self.inner.local.consensus.view();
+        let view = self.local.consensus.view();
         if self.member(node).is_err() && view.unerased_members().contains(&node) {
             self.commit_command(Command::DeletionsApplied { node, index: 0 }, deadline)
                 .await?;
@@ -399,9 +400,9 @@ impl ClusterHandle {
     /// Hands this node's slots and its vote to other members before it stops. Returns once they have them, or at the deadline. The
     /// node stays a member.
     pub async fn step_aside(&self, deadline: Deadline) -> SteppedAside {
-        let local = &self.inner.local;
-        self.inner.joining.stepping_aside.send_replace(true);
-        self.inner.tenures.step_aside();
+        let local = &self.local;
+        self.joining.stepping_aside.send_replace(true);
+        self.tenures.step_aside();
         let held = || {
             let view = local.consensus.view();
             let mine = view.slots().counts().get(&local.me);
@@ -441,7 +442,7 @@ impl ClusterHandle {
 
     /// Commits this node's `Draining` state if it is still up, so that it is assigned nothing more. Returns false if the commit failed.
     async fn mark_draining(&self, deadline: Deadline) -> bool {
-        let local = &self.inner.local;
+        let local = &self.local;
         let view = local.consensus.view();
         let me = view.members().get(local.me);
         let is_up = me.is_some_and(|me| me.boot == local.boot && me.state == MemberState::Up);
@@ -460,12 +461,12 @@ impl ClusterHandle {
 
     /// Waits until the local metadata is up to date, so that no request is refused because of stale state.
     async fn refresh_metadata(&self, deadline: Deadline) -> Result<(), OperateError> {
-        let seen = self.inner.local.consensus.read_point(deadline).await;
+        let seen = self.local.consensus.read_point(deadline).await;
         seen.map(|_| ()).map_err(OperateError::from)
     }
 
     fn member(&self, node: NodeId) -> Result<MemberState, OperateError> {
-        let view = self.inner.local.consensus.view();
+        let view = self.local.consensus.view();
         let record = view.members().get(node);
         match record.map(|record| record.state) {
             None | Some(MemberState::Left) => Err(OperateError::UnknownNode(node)),
@@ -480,13 +481,13 @@ impl ClusterHandle {
 
     /// Returns whether another member could take this node's slots, now or once it has finished joining.
     fn has_successor(&self) -> bool {
-        self.has_other(self.inner.local.me, |state| {
+        self.has_other(self.local.me, |state| {
             matches!(state, MemberState::Up | MemberState::Joining)
         })
     }
 
     fn has_other(&self, node: NodeId, is_eligible: impl Fn(MemberState) -> bool) -> bool {
-        let view = self.inner.local.consensus.view();
+        let view = self.local.consensus.view();
         view.members()
             .successors(node)
             .any(|record| is_eligible(record.state))
@@ -498,7 +499,7 @@ impl ClusterHandle {
         throttle_bytes_s: Option<u64>,
         deadline: Deadline,
     ) -> Result<JobReport, OperateError> {
-        let local = &self.inner.local;
+        let local = &self.local;
         let id = local.entropy.draw().map(u128::from_le_bytes);
         let id = JobId(id.map_err(|_| RequestError::Stopped)?);
         let create = Command::JobCreate(JobCreate {
@@ -535,7 +536,7 @@ impl ClusterHandle {
         deadline: Deadline,
     ) -> Result<LayoutReport, OperateError> {
         let boot = {
-            let view = self.inner.local.consensus.view();
+            let view = self.local.consensus.view();
             let record = view.members().get(node);
             record.map(|record| record.boot)
         };
@@ -550,14 +551,14 @@ impl ClusterHandle {
 
     /// Returns whether a node has left but is still a voter, so that stopping it could cost the cluster its majority.
     fn is_departed_voter(&self, node: NodeId) -> bool {
-        self.member(node).is_err() && self.inner.local.consensus.status().has_voter(node)
+        self.member(node).is_err() && self.local.consensus.status().has_voter(node)
     }
 
     /// Builds a job's report. A job after which a node leaves is reported as running until that node can safely be switched off.
     fn report(&self, job: &Job) -> JobReport {
         let mut report = JobReport::of(job);
         if let (JobState::Done, true, Some(node)) = (report.state, report.leave, report.node_id) {
-            let view = self.inner.local.consensus.view();
+            let view = self.local.consensus.view();
             if view.leaving(node).is_some() || self.is_departed_voter(node) {
                 report.state = JobState::Running;
                 "the node is leaving".clone_into(&mut report.reason);
@@ -572,7 +573,7 @@ impl ClusterHandle {
         holds: impl Fn() -> bool,
         deadline: Deadline,
     ) -> Result<(), RequestError> {
-        let local = &self.inner.local;
+        let local = &self.local;
         let mut changes = local.consensus.changes();
         while !holds() {
             let left = local.clock.remaining(deadline);
@@ -594,7 +595,7 @@ impl ClusterHandle {
         command: Command,
         deadline: Deadline,
     ) -> Result<(), OperateError> {
-        let consensus = &self.inner.local.consensus;
+        let consensus = &self.local.consensus;
         let outcomes = consensus.propose(vec![command], deadline).await?;
         let outcome = outcomes.into_iter().next();
         consensus.read_point(deadline).await?;

@@ -9,9 +9,10 @@ use ultrakv_actors::{Domain, RequestError};
 use ultrakv_cache::{BlockAddress, BlockKey, Pin, PinOutcome};
 use ultrakv_cluster_protocol::metadata::{Command, Done, Outcome, PinKey, PinSet, Refusal};
 
+use super::Admin;
 use crate::admin::access::AccessError;
+use crate::block::{Destination, ReadRequest};
 use crate::domains::UnknownService;
-use crate::handle::ClusterHandle;
 
 /// Why pinning or unpinning failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -37,16 +38,6 @@ impl PinError {
             Self::Request(error) => error.code(),
         }
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Unknown(error) => error.hint(),
-            Self::Access(error) => error.hint(),
-            Self::Request(_) => "repeat the request, which is safe",
-        }
-    }
 }
 
 /// One hard pin.
@@ -62,7 +53,7 @@ pub struct PinReport {
     pub at_unix_ms: UnixMs,
 }
 
-impl ClusterHandle {
+impl Admin {
     /// Pins a service's named blocks, each of which is its own run, on every current and future holder until they are unpinned or
     /// the service is purged. Returns one outcome per key. A block is not pinned if it is absent, or exceeds the service's quota or
     /// its holders' capacity for pins.
@@ -76,13 +67,13 @@ impl ClusterHandle {
         keys: &[BlockKey],
         deadline: Deadline,
     ) -> Result<Vec<PinOutcome>, PinError> {
-        let blocks = &self.inner.blocks;
+        let blocks = &self.blocks;
         let mut outcomes = Vec::with_capacity(keys.len());
         for key in keys {
             // Read each block to check that it exists and get its size; one at a time, since each may be large.
-            let found = blocks
-                .read_encoded(domain, &[address(key)], deadline)
-                .await?;
+            let mut read = ReadRequest::named(domain, &[address(key)], deadline);
+            read.destination = Destination::Cluster;
+            let found = blocks.read(read).all().await?;
             let found = found.into_iter().flatten().next();
             let outcome = match found.map(|block| block.header.payload_bytes) {
                 Some(bytes) => self.pin_one(service, domain, key, bytes, deadline).await?,
@@ -108,7 +99,7 @@ impl ClusterHandle {
             }
             recorded => recorded?,
         };
-        let blocks = &self.inner.blocks;
+        let blocks = &self.blocks;
         let addresses = [address(key)];
         let held = blocks.pin(domain, &addresses, Pin::Hard, deadline).await?;
         let outcome = held.first().copied().unwrap_or(PinOutcome::Absent);
@@ -135,7 +126,7 @@ impl ClusterHandle {
             unpinned += usize::from(self.commit_pin(service, key, None, deadline).await?);
         }
         let addresses: Vec<BlockAddress> = keys.iter().map(address).collect();
-        let blocks = &self.inner.blocks;
+        let blocks = &self.blocks;
         blocks.pin(domain, &addresses, Pin::None, deadline).await?;
         self.save_changes(deadline).await?;
         Ok(unpinned)
@@ -144,7 +135,7 @@ impl ClusterHandle {
     /// Returns all hard pins in this node's metadata.
     #[must_use]
     pub fn pins(&self) -> Vec<PinReport> {
-        let view = self.inner.local.consensus.view();
+        let view = self.local.consensus.view();
         let pins = view.access().pins();
         pins.map(|(pin, record)| PinReport {
             shares: pin.sharing.label(),
@@ -163,7 +154,7 @@ impl ClusterHandle {
         bytes: Option<u64>,
         deadline: Deadline,
     ) -> Result<bool, PinError> {
-        let local = &self.inner.local;
+        let local = &self.local;
         let (sharing, _) = {
             let domains = local.domains.load();
             let (sharing, generation) = domains.find(service)?;

@@ -14,8 +14,8 @@ use ultrakv_cluster_raft::tenure::Tenures;
 use ultrakv_cluster_transport::mesh::Reporter;
 use ultrakv_wire::NodeId;
 
+use super::Admin;
 use crate::block::{BlockMover, Progress};
-use crate::handle::ClusterHandle;
 
 /// A node's report on its own state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,20 +103,20 @@ impl ReportSource {
     }
 }
 
-impl ClusterHandle {
+impl Admin {
     /// Collects a current report from every member, this node first.
     pub async fn reports(&self, deadline: Deadline) -> Vec<NodeReportResult> {
-        let own = self.inner.report_source.report();
+        let own = self.report_source.report();
         let mut results = vec![NodeReportResult {
             node_id: own.node_id,
             report: Some(own),
             error: None,
         }];
-        if let Some(mesh) = &self.inner.mesh {
+        if let Some(mesh) = &self.mesh {
             let response = mesh.reports(deadline).await;
             let others = response
                 .into_iter()
-                .filter(|(node, _)| *node != self.node_id());
+                .filter(|(node, _)| *node != self.local.me);
             for (node_id, response) in others {
                 let (report, error) = match response {
                     Ok(bytes) => match rmp_serde::from_slice(&bytes) {

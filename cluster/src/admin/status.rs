@@ -6,13 +6,13 @@ use std::sync::atomic::Ordering;
 
 use serde::{Serialize, Serializer};
 use ultrakv_actors::clock::UnixMs;
-use ultrakv_actors::{ActorState, BootId};
+use ultrakv_actors::{ActorInfo, ActorState, BootId};
 use ultrakv_cluster_protocol::metadata::{Addresses, MemberCapacity, MemberState, SlotCounts};
 use ultrakv_cluster_raft::RaftStatus;
 use ultrakv_cluster_transport::PeerState;
 use ultrakv_wire::NodeId;
 
-use crate::handle::ClusterHandle;
+use super::Admin;
 use crate::membership::Phase;
 
 /// A peer from which nothing was received for longer than this counts as unreachable.
@@ -223,16 +223,15 @@ pub struct Check {
     pub detail: String,
 }
 
-impl ClusterHandle {
+impl Admin {
     /// The cluster as this node sees it.
     #[must_use]
     pub fn status(&self) -> ClusterStatus {
-        let inner = &self.inner;
-        let local = &inner.local;
+        let local = &self.local;
         let view = local.consensus.view();
         let raft = local.consensus.status();
         let counts = view.slots().counts();
-        let phase = self.inner.joining.phase.borrow().clone();
+        let phase = self.joining.phase.borrow().clone();
         let (phase, phase_reason) = match phase {
             Phase::Starting => ("starting", String::new()),
             Phase::Waiting => (
@@ -254,10 +253,10 @@ impl ClusterHandle {
             });
         ClusterStatus {
             node_id: local.me,
-            boot_id: inner.node.boot_id(),
-            node_name: inner.plan.node_name.clone(),
-            version: inner.plan.version.clone(),
-            cluster: inner.cluster_name.clone(),
+            boot_id: self.node.boot_id(),
+            node_name: self.plan.node_name.clone(),
+            version: self.plan.version.clone(),
+            cluster: self.cluster_name.clone(),
             phase,
             phase_reason,
             revision: view.revision(),
@@ -268,15 +267,15 @@ impl ClusterHandle {
             slots_owned: counts.get(&local.me).map_or(0, |counts| counts.owned),
             slots_ownerless: view.slots().ownerless(),
             slots_unsettled: view.slots().unsettled(),
-            tenure_held: inner.tenures.cell().is_held(),
-            metadata_age_ms: inner.tenures.metadata_age_us().map(|age_us| age_us / 1_000),
+            tenure_held: self.tenures.cell().is_held(),
+            metadata_age_ms: self.tenures.metadata_age_us().map(|age_us| age_us / 1_000),
             peers: local
                 .transports
                 .as_ref()
                 .map_or_else(Vec::new, |transports| transports.quic.peers()),
             services: services.collect(),
             failover: Failover::of(raft.voters.len(), counts.values()),
-            persistence: match (local.cache.disk(), &inner.plan.member) {
+            persistence: match (local.cache.disk(), &self.plan.member) {
                 (Some(_), _) => Persistence::DISK,
                 (None, _) if self.has_entry_log() => Persistence::ENTRIES,
                 (None, Some(_)) => Persistence::METADATA,
@@ -288,7 +287,7 @@ impl ClusterHandle {
 
     /// Returns a warning if this node has found a peer that belongs to a different cluster; otherwise an empty string.
     fn foreign_cluster_warning(&self) -> String {
-        let foreign_node = self.inner.local.consensus.foreign_node();
+        let foreign_node = self.local.consensus.foreign_node();
         foreign_node.map_or_else(String::new, |node| {
             format!(
                 "{node} belongs to another cluster, which this node was in before it lost its disk; list members of that \
@@ -298,7 +297,7 @@ impl ClusterHandle {
     }
 
     fn members(&self, raft: &RaftStatus) -> Vec<Member> {
-        let view = self.inner.local.consensus.view();
+        let view = self.local.consensus.view();
         let role = |node: NodeId| {
             if raft.leader == Some(node) {
                 Role::Leader
@@ -324,9 +323,9 @@ impl ClusterHandle {
     }
 
     fn quorum(&self, raft: &RaftStatus) -> Quorum {
-        let view = self.inner.local.consensus.view();
-        let held = raft.leader.is_some() && self.inner.tenures.metadata_fresh();
-        let peers = self.inner.local.transports.iter();
+        let view = self.local.consensus.view();
+        let held = raft.leader.is_some() && self.tenures.metadata_fresh();
+        let peers = self.local.transports.iter();
         let peers = peers.flat_map(|transports| transports.quic.peers());
         let responsive =
             peers.filter(|peer| peer.heard_ms_ago.is_some_and(|ms| ms <= SILENCE_MS_MAX));
@@ -351,42 +350,34 @@ impl ClusterHandle {
         }
     }
 
-    /// Returns whether this incarnation of the node is up in the metadata.
-    pub(crate) fn is_up(&self) -> bool {
-        let local = &self.inner.local;
-        let view = local.consensus.view();
-        let me = view.members().get(local.me);
-        me.is_some_and(|me| me.boot == local.boot && me.state == MemberState::Up)
-    }
-
     /// Whether this run has been found up, with its memory restored and its slots copied. Until then, no other member should stop.
     #[must_use]
     pub fn has_joined(&self) -> bool {
-        let has_joined = &self.inner.has_joined;
-        if !has_joined.load(Ordering::Relaxed) && self.is_up() && self.has_its_data() {
+        let has_joined = &self.has_joined;
+        if !has_joined.load(Ordering::Relaxed) && self.local.is_up() && self.has_its_data() {
             has_joined.store(true, Ordering::Relaxed);
         }
         has_joined.load(Ordering::Relaxed)
     }
 
     fn has_its_data(&self) -> bool {
-        let view = self.inner.local.consensus.view();
+        let view = self.local.consensus.view();
         let counts = view
             .slots()
             .counts()
-            .get(&self.node_id())
+            .get(&self.local.me)
             .copied()
             .unwrap_or_default();
         let is_owed_slots = || {
             self.layout()
                 .nodes
                 .iter()
-                .any(|it| it.node_id == self.node_id() && it.quota > 0)
+                .any(|it| it.node_id == self.local.me && it.quota > 0)
         };
         let awaits_plan = counts.target_owned == 0 && is_owed_slots();
         // A slot without an owner cannot be copied.
         let awaits_copies = counts.arriving > view.slots().ownerless();
-        !awaits_plan && !awaits_copies && !self.inner.local.awaits_memory()
+        !awaits_plan && !awaits_copies && !self.local.awaits_memory()
     }
 
     /// Runs the checks that decide whether this node can serve.
@@ -399,7 +390,7 @@ impl ClusterHandle {
             .map(|actor| actor.path.as_str())
             .collect();
         let status = self.status();
-        let is_up = self.is_up();
+        let is_up = self.local.is_up();
         let mut members = status.members.iter();
         let me = members.find(|member| member.node_id == status.node_id);
         let state = me.map_or("not a member", |member| state_name(member.state));
@@ -442,7 +433,7 @@ impl ClusterHandle {
                 ),
             },
         ];
-        if let Some(folder) = self.cache().memory_folder() {
+        if let Some(folder) = self.local.cache.memory_folder() {
             checks.push(Check {
                 name: "memory",
                 ok: folder.is_in_use(),
@@ -450,7 +441,7 @@ impl ClusterHandle {
                 detail: folder.describe(),
             });
         }
-        let log = self.inner.local.host.log();
+        let log = self.local.host.log();
         if log.is_some_and(|log| log.is_over_budget.load(Ordering::Relaxed)) {
             checks.push(Check {
                 name: "entries",
@@ -487,6 +478,49 @@ const fn state_name(state: MemberState) -> &'static str {
         MemberState::Draining => "draining",
         MemberState::Down => "down",
         MemberState::Left => "left",
+    }
+}
+
+impl Admin {
+    /// Whether this node is the Raft leader, as far as it knows. A standalone node is.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.local.consensus.leader() == Some(self.local.me)
+    }
+
+    /// Whether any member has an entry log.
+    #[must_use]
+    pub fn has_any_entry_log(&self) -> bool {
+        self.local.consensus.view().has_entry_logs()
+    }
+
+    /// Whether this node has an entry log.
+    #[must_use]
+    pub fn has_entry_log(&self) -> bool {
+        self.local.host.log().is_some()
+    }
+
+    /// Whether this node has an entry log that cannot be written, lags, or could not be used after a restart.
+    #[must_use]
+    pub fn is_entry_log_failing(&self) -> bool {
+        let local = &self.local;
+        let recorded = local.consensus.view().entry_log(local.me);
+        let log = local.host.log();
+        log.is_some_and(|log| {
+            log.status().is_failing || log.is_lagging() || recorded.is_some_and(|it| it.is_failing)
+        })
+    }
+
+    /// The supervision tree, parents before their children.
+    #[must_use]
+    pub fn actors(&self) -> Vec<ActorInfo> {
+        self.node.tree()
+    }
+
+    /// Returns this node's current incarnation.
+    #[must_use]
+    pub fn boot_id(&self) -> BootId {
+        self.node.boot_id()
     }
 }
 

@@ -6,14 +6,14 @@ use futures::future::try_join_all;
 use ultrakv_actors::DomainTag;
 use ultrakv_cluster_protocol::replica::{Key, OnlyIf};
 
+use super::Archives;
 use super::peer::Request;
 use super::restore::{BATCH_RECORDS_MAX, incomplete};
 use super::slots::UnreadSlots;
 use super::{BackupError, RETRY_FOR};
 use crate::entry::{EntryAck, EntryError};
-use crate::handle::ClusterHandle;
 
-impl ClusterHandle {
+impl Archives {
     pub(super) async fn clear_entries(
         &self,
         tags: &BTreeSet<DomainTag>,
@@ -22,7 +22,7 @@ impl ClusterHandle {
             return Ok(());
         }
         // A follower may hold cached entries that the owner has evicted, and so does not list.
-        let view = self.inner.local.consensus.view();
+        let view = self.local.consensus.view();
         let members = Vec::from_iter(view.members().full().map(|(node, _)| node));
         for tag in tags {
             let request = Request::DropCached(*tag);
@@ -41,10 +41,10 @@ impl ClusterHandle {
     }
 
     async fn clear_entry(&self, key: &Key) -> Result<(), BackupError> {
-        let until = self.clock().deadline(RETRY_FOR);
+        let until = self.local.clock.deadline(RETRY_FOR);
         let mut only_if = OnlyIf::Always;
         loop {
-            let entries = self.entries(EntryAck::DiskIfWorking);
+            let entries = self.entries.with_ack(EntryAck::DiskIfWorking);
             let deletion = entries.delete_key(key.clone(), only_if, self.request_deadline());
             let Err(error) = deletion.await else {
                 return Ok(());

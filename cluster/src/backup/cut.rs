@@ -16,10 +16,10 @@ use ultrakv_cluster_protocol::metadata::CUTS_SINCE;
 use ultrakv_cluster_protocol::replica::{CopyEntry, Key};
 use ultrakv_wire::NodeId;
 
+use super::Archives;
 use super::peer::{Request, unpack};
 use super::{BackupError, RETRY_FOR};
 use crate::entry::{CutId, CutStep};
-use crate::handle::ClusterHandle;
 use crate::local::LocalNode;
 
 /// How long one attempt may hold writes, and for how long it waits for slots that are changing their owners.
@@ -32,7 +32,7 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The cluster's entries at one moment. The members free them when this is dropped.
 pub struct Cut {
-    cluster: ClusterHandle,
+    cluster: Archives,
     pub(super) id: CutId,
     /// The member that has each slot.
     holders: BTreeMap<u16, NodeId>,
@@ -81,10 +81,10 @@ fn unavailable(reason: &str) -> BackupError {
 impl Cut {
     /// Tries for as long as a failover may take.
     pub(super) async fn take(
-        cluster: &ClusterHandle,
+        cluster: &Archives,
         domains: BTreeSet<DomainTag>,
     ) -> Result<Self, BackupError> {
-        let clock = cluster.clock();
+        let clock = &cluster.local.clock;
         let until = clock.deadline(RETRY_FOR);
         loop {
             let cut = Self::attempt(cluster, domains.clone()).await;
@@ -96,10 +96,10 @@ impl Cut {
     }
 
     async fn attempt(
-        cluster: &ClusterHandle,
+        cluster: &Archives,
         domains: BTreeSet<DomainTag>,
     ) -> Result<Self, BackupError> {
-        let local = &cluster.inner.local;
+        let local = &cluster.local;
         let view = local.consensus.view();
         if view.version() < CUTS_SINCE {
             return Err(unavailable("the upgrade of the members is not finished"));

@@ -8,7 +8,7 @@ use ultrakv_cluster_protocol::metadata::Since;
 use ultrakv_cluster_protocol::metadata::{ErasedName, Keyring, View};
 
 use super::archive::{Item, Manifest};
-use crate::deletion::stores::Stores;
+use crate::stores::Stores;
 
 /// How far the clock of the node that made the archive may have been ahead. Only archives of version 1, and erasures from before the log of
 /// deletions, are ordered by their times.

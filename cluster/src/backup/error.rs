@@ -60,30 +60,6 @@ impl BackupError {
             Self::Running => "backup_running",
         }
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Damaged(_) => "use another copy of the archive; nothing was changed",
-            Self::Newer(_) => "use the version of UltraKV that wrote the archive, or a later one",
-            Self::Interrupted(_) => "see the node's log for the cause, and try again",
-            Self::Unknown(error) => error.hint(),
-            Self::Mismatch(_) => {
-                "configure the archive's services, share groups and entry budget, or restore a single service"
-            }
-            Self::Unavailable(_) => {
-                "bring every member up, or `ultrakv node forget` one that is permanently gone"
-            }
-            Self::Incomplete(_) => "remove the cause and repeat the restore, which starts over",
-            Self::Location(_) => "use a path or s3://BUCKET/PREFIX; see docs/backup.md",
-            Self::NotFound => {
-                "check the name; `ultrakv backup list` shows the archives in a folder"
-            }
-            Self::Storage(_) => "check the free space, the permissions and the credentials",
-            Self::Running => "wait until it has finished; /v1/backups/status shows its progress",
-        }
-    }
 }
 
 impl From<io::Error> for BackupError {

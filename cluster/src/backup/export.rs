@@ -18,6 +18,7 @@ use ultrakv_cluster_protocol::metadata::{Sharing, TokenRecord, View};
 use ultrakv_cluster_protocol::replica::{CopyEntry, GUARD_MARK};
 use ultrakv_wire::NodeId;
 
+use super::Archives;
 use super::archive::{
     BlockRecord, DomainRecord, Encoder, EntryRecord, Manifest, Record, ServiceRecord,
 };
@@ -27,7 +28,6 @@ use super::slots::UnreadSlots;
 use super::table::blocking;
 use super::{BackupError, Chunks, Cut};
 use crate::domains::UnknownService;
-use crate::handle::ClusterHandle;
 
 /// The pages that the first round lists, of up to 1 024 blocks each. Later rounds double, since a longer one cuts fewer chains in two.
 const ROUND_PAGES_MIN: usize = 32;
@@ -63,7 +63,7 @@ type Domains = BTreeMap<DomainTag, (usize, String)>;
 
 /// A backup in progress.
 struct Export {
-    cluster: ClusterHandle,
+    cluster: Archives,
     domains: Domains,
     guarded: Option<Arc<dyn GuardedValues>>,
     internal_domains: BTreeSet<[u8; 32]>,
@@ -83,34 +83,16 @@ struct Export {
     is_ended: bool,
 }
 
-impl ClusterHandle {
+impl Archives {
     /// Begins a backup of the cluster, or of one service and those that it shares blocks with. Returns an estimate of its size, or 0
     /// if it has too many blocks to list them first, and the archive, which is read from the members as it is polled.
     ///
-    /// # Errors
-    /// If there is no such service, or a member cannot be read. The stream fails if a member fails later.
-    pub async fn export(&self, service: Option<&str>) -> Result<(u64, Chunks), BackupError> {
-        self.export_with(service, None).await
-    }
-
-    /// As [`Self::export`], but reads guarded values through `guarded`, so that they are complete even if they change meanwhile.
+    /// A long list of blocks is kept in `spool` meanwhile. Guarded values are read through `guarded`, so that they are complete even
+    /// if they change.
     ///
     /// # Errors
-    /// As [`Self::export`].
-    pub async fn export_with(
-        &self,
-        service: Option<&str>,
-        guarded: Option<Arc<dyn GuardedValues>>,
-    ) -> Result<(u64, Chunks), BackupError> {
-        self.export_through(std::env::temp_dir(), service, guarded)
-            .await
-    }
-
-    /// As [`Self::export_with`], with the folder in which a long list of blocks is kept meanwhile.
-    ///
-    /// # Errors
-    /// As [`Self::export`], or if that list cannot be written.
-    pub async fn export_through(
+    /// If there is no such service, a member cannot be read, or that list cannot be written. The stream fails if a member fails later.
+    pub async fn export(
         &self,
         spool: PathBuf,
         service: Option<&str>,
@@ -134,7 +116,7 @@ impl ClusterHandle {
         ))
     }
 
-    /// As [`Self::export_with`], but without blocks. Members may be down, as long as each slot has an owner that is not.
+    /// As [`Self::export`], but without blocks. Members may be down, as long as each slot has an owner that is not.
     ///
     /// # Errors
     /// As [`Self::export`].
@@ -157,9 +139,9 @@ impl ClusterHandle {
         service: Option<&str>,
         guarded: Option<Arc<dyn GuardedValues>>,
     ) -> Result<Export, BackupError> {
-        let (mut manifest, domains) = manifest(view, service, self.clock().unix().0)?;
+        let (mut manifest, domains) = manifest(view, service, self.local.clock.unix().0)?;
         let secrets = manifest.domains.iter().map(|domain| domain.keys.secret);
-        manifest.erasures = Some(self.inner.stores.erasure_marks(view, secrets));
+        manifest.erasures = Some(self.stores.erasure_marks(view, secrets));
         let internal =
             |(_, service): &(usize, String)| Some(guarded.as_ref()?.internal_domains(service));
         let internal_domains = domains.values().filter_map(internal).flatten().collect();
@@ -381,7 +363,7 @@ impl Export {
             namespace,
             name_bytes: key.name.len(),
             is_kept: class == EntryClass::Kept,
-            expires_unix_ms: ttl_ms.map(|ms| self.cluster.clock().unix().0.saturating_add(ms)),
+            expires_unix_ms: ttl_ms.map(|ms| self.cluster.local.clock.unix().0.saturating_add(ms)),
         });
         self.encoder
             .write(&record, &key.name, Bytes::from_owner(value))
@@ -418,7 +400,7 @@ impl Export {
         let found: Found = response.header().map_err(|error| failed(node, error))?;
         let mut found = found.blocks.into_iter();
         let mut payload = response.payload;
-        let now_ms = self.cluster.clock().unix().0;
+        let now_ms = self.cluster.local.clock.unix().0;
         for mut record in records {
             let Some((encoded, ttl_ms)) = found.next().flatten() else {
                 self.missed_blocks += 1;

@@ -10,15 +10,15 @@ use ultrakv_base::{DebugUnwrap as _, to_u64};
 use ultrakv_cache::placement::Affinity;
 use ultrakv_cache::{BlockAddress, BlockKey};
 
+use super::Archives;
 use super::ancestry::Ancestry;
 use super::restore::{BATCH_BYTES, BATCH_RECORDS_MAX, incomplete};
 use super::table::blocking;
 use super::{BackupError, RETRY_FOR};
-use crate::block::{Ack, ChainWriter};
-use crate::handle::ClusterHandle;
+use crate::block::{Ack, Branch, ChainWriter, Placement};
 
 pub(super) struct Lineage<'a> {
-    cluster: &'a ClusterHandle,
+    cluster: &'a Archives,
     /// The domain of the blocks that are being restored, those in `path`, `run` and `single`.
     domain: Option<&'a Domain>,
     /// The most recent block of the archive, preceded by the ancestors through which it was reached.
@@ -46,7 +46,7 @@ const fn is_stored(outcome: Stored) -> bool {
 }
 
 impl<'a> Lineage<'a> {
-    pub(super) fn new(cluster: &'a ClusterHandle, spool: &Path) -> Self {
+    pub(super) fn new(cluster: &'a Archives, spool: &Path) -> Self {
         Self {
             cluster,
             domain: None,
@@ -144,13 +144,17 @@ impl<'a> Lineage<'a> {
             return Ok(());
         };
         let writes = puts.iter().map(|put| async move {
-            let blocks = &cluster.inner.blocks;
-            let until = cluster.clock().deadline(RETRY_FOR);
+            let blocks = &cluster.blocks;
+            let until = cluster.local.clock.deadline(RETRY_FOR);
             loop {
-                let write =
-                    blocks.store_encoded(domain, put.clone(), Ack::All, cluster.request_deadline());
-                match write.await {
-                    Ok(outcome) => return Ok(is_stored(outcome)),
+                let deadline = cluster.request_deadline();
+                let writer = blocks.write(domain, Placement::Slot(put, Ack::All), deadline);
+                let mut writer = writer.await.map_err(incomplete)?;
+                match writer
+                    .put_encoded(std::slice::from_ref(put), deadline)
+                    .await
+                {
+                    Ok(outcomes) => return Ok(outcomes.into_iter().all(is_stored)),
                     Err(PutError::Refused(_)) => return Ok(false),
                     Err(PutError::Request(_)) if cluster.may_retry(until).await => {}
                     Err(PutError::Request(error)) => return Err(incomplete(error)),
@@ -178,7 +182,7 @@ impl<'a> Lineage<'a> {
             self.path.splice(..0, head.await.map_err(incomplete)?);
         }
         self.remember(&run, true).await?;
-        let until = self.cluster.clock().deadline(RETRY_FOR);
+        let until = self.cluster.local.clock.deadline(RETRY_FOR);
         let mut rest = run.as_slice();
         let mut count_max = usize::MAX;
         while !rest.is_empty() {
@@ -208,21 +212,23 @@ impl<'a> Lineage<'a> {
     ) -> Result<usize, PutError> {
         let first = self.path.len() - run.len();
         let deadline = self.cluster.request_deadline();
-        let mut writer = match self.writer.take().filter(|writer| first < writer.end()) {
+        let mut writer = match self.writer.take().filter(|writer| writer.room() > 0) {
             Some(writer) => writer,
             None => {
-                let bytes = run.first().map_or(0, |put| put.header.payload_bytes);
-                let chain = (self.path.as_slice(), first);
-                let size = (bytes, Affinity::None);
-                self.cluster
-                    .blocks()
-                    .write_chain(domain, chain, size, deadline)
+                let branch = Branch {
+                    chain: &self.path,
+                    first,
+                    block_bytes: run.first().map_or(0, |put| put.header.payload_bytes),
+                    affinity: Affinity::None,
+                    is_attachment: false,
+                };
+                let blocks = &self.cluster.blocks;
+                blocks
+                    .write(domain, Placement::Branch(branch), deadline)
                     .await?
             }
         };
-        let run = run
-            .get(..count_max.min(writer.end() - first))
-            .unwrap_or(run);
+        let run = run.get(..count_max.min(writer.room())).unwrap_or(run);
         let outcomes = writer.put_encoded(run, deadline).await?;
         writer.publish(0, deadline).await;
         self.writer = Some(writer);

@@ -16,11 +16,11 @@ use ultrakv_cluster_transport::peer::{Caller as _, PeerMessage, Refused};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
+use super::Archives;
 use super::archive::PinKind;
 use super::{BackupError, REQUEST_TIMEOUT, RETRY_FOR};
 use crate::block::domain_of;
 use crate::entry::{CutId, CutStep, SlotCursor};
-use crate::handle::ClusterHandle;
 use crate::local::LocalNode;
 
 const LIST_BLOCKS_MAX: u32 = 1_024;
@@ -219,17 +219,16 @@ impl LocalNode {
     }
 }
 
-impl ClusterHandle {
+impl Archives {
     /// As [`LocalNode::ask_member`], but repeats the request for a while if it fails.
     pub(super) async fn call_member(
         &self,
         node: NodeId,
         request: &Request,
     ) -> Result<PeerMessage, BackupError> {
-        let until = self.clock().deadline(RETRY_FOR);
+        let until = self.local.clock.deadline(RETRY_FOR);
         loop {
             let response = self
-                .inner
                 .local
                 .ask_member(node, request, self.request_deadline())
                 .await;

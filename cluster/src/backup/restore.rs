@@ -19,12 +19,12 @@ use ultrakv_cluster_protocol::metadata::{
 };
 use ultrakv_cluster_protocol::replica::{GUARD_MARK, Key};
 
+use super::Archives;
 use super::archive::{BlockRecord, DomainRecord, EntryRecord, Item, Manifest, PinKind};
 use super::erased::ErasedFilter;
 use super::lineage::Lineage;
 use super::{BackupError, Chunks, RETRY_FOR, Summary, Verifier};
 use crate::entry::{EntryAck, EntryError};
-use crate::handle::ClusterHandle;
 
 const ERASURES_DROPPED: &str = "the cluster no longer remembers every user that was erased after this backup; erase them again";
 const PROPOSAL_COMMANDS_MAX: usize = 64;
@@ -230,7 +230,7 @@ impl Reader {
     }
 }
 
-impl ClusterHandle {
+impl Archives {
     /// Checks that this node's entry budget holds its share of an archive's `kept` entries, or of one service's, beside those
     /// that the restore leaves.
     ///
@@ -247,7 +247,7 @@ impl ClusterHandle {
         let (names, bytes): (Vec<_>, Vec<u64>) = restored.cloned().unzip();
         let names = names.concat();
         let bytes = bytes.into_iter().sum::<u64>();
-        let local = &self.inner.local;
+        let local = &self.local;
         let domains = local.domains.load_full();
         let mut others: BTreeSet<_> = domains.iter().map(|(_, sharing, _)| sharing).collect();
         for (sharing, _) in names.iter().filter_map(|name| domains.find(name).ok()) {
@@ -263,10 +263,10 @@ impl ClusterHandle {
             .await;
         let others = others.map_err(|error| BackupError::Unavailable(error.to_string()))?;
         let view = local.consensus.view();
-        let counts = view.slots().counts().get(&self.node_id());
+        let counts = view.slots().counts().get(&self.local.me);
         let slots = counts.map_or(0, |counts| counts.owned + counts.following);
         let needed = bytes.saturating_mul(slots.into()) / u64::from(SLOT_COUNT);
-        let budget = self.budget().entry_bytes_max;
+        let budget = self.local.cache.budget().entry_bytes_max;
         if needed.saturating_add(others) > budget {
             return Err(BackupError::Mismatch(format!(
                 "its entries need {needed} bytes on this node, other services keep {others}, and cache.entry_bytes_max is {budget}"
@@ -278,23 +278,12 @@ impl ClusterHandle {
     /// Replaces the data of the archive's services, or of one of them, with the archive's. The archive must have passed a
     /// [`Verifier`]: damage is found here too, but only after the present data is gone.
     ///
+    /// A long list of blocks is kept in `spool` meanwhile. Unless the archive `has_blocks`, the services whose keys are unchanged keep
+    /// theirs.
+    ///
     /// # Errors
     /// [`BackupError::Incomplete`] once the cluster may have changed; any other before.
     pub async fn restore(
-        &self,
-        chunks: Chunks,
-        service: Option<&str>,
-    ) -> Result<Restored, BackupError> {
-        self.restore_through(&std::env::temp_dir(), chunks, service, true)
-            .await
-    }
-
-    /// As [`Self::restore`], with the folder in which a long list of blocks is kept meanwhile. Unless the archive `has_blocks`, the
-    /// services whose keys are unchanged keep theirs.
-    ///
-    /// # Errors
-    /// As [`Self::restore`].
-    pub async fn restore_through(
         &self,
         spool: &Path,
         chunks: Chunks,
@@ -308,20 +297,20 @@ impl ClusterHandle {
         let Item::Manifest(manifest) = reader.read().await? else {
             return Err(BackupError::Damaged("a record is out of place"));
         };
-        if self.inner.plan.is_blocks_only() {
+        if self.plan.is_blocks_only() {
             let reason =
                 "a block member cannot check that its entries fit; restore through a full member";
             return Err(BackupError::Mismatch(reason.to_owned()));
         }
         let view = self.backup_view().await?;
-        let revoked = self.inner.stores.revoked_tokens();
+        let revoked = self.stores.revoked_tokens();
         let mut plan = Plan::new(&view, &manifest, service, has_blocks, &revoked)?;
         let domains = self.restore_metadata(&plan).await?;
         self.clear_entries(&plan.unpurged).await?;
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         let mut lineage = Lineage::new(self, spool);
-        let mut erased = ErasedFilter::new(&self.inner.stores, &manifest);
+        let mut erased = ErasedFilter::new(&self.stores, &manifest);
         loop {
             let item = reader.read().await.map_err(incomplete)?;
             let (index, expires_unix_ms) = match &item {
@@ -332,7 +321,7 @@ impl ClusterHandle {
             let Some(Some(domain)) = domains.get(index) else {
                 continue;
             };
-            let ttl_ms = expires_unix_ms.map(|at| at.saturating_sub(self.clock().unix().0));
+            let ttl_ms = expires_unix_ms.map(|at| at.saturating_sub(self.local.clock.unix().0));
             match item {
                 _ if ttl_ms == Some(0) => plan.report.expired += 1,
                 _ if erased.is_erased(&item) => plan.report.erased += 1,
@@ -368,7 +357,7 @@ impl ClusterHandle {
 
     /// Commits the plan, and waits until every member has dropped the old data, whose keys may be those of the new.
     async fn restore_metadata(&self, plan: &Plan) -> Result<Vec<Option<Domain>>, BackupError> {
-        let local = &self.inner.local;
+        let local = &self.local;
         for commands in plan.commands.chunks(PROPOSAL_COMMANDS_MAX) {
             let outcomes = local
                 .consensus
@@ -379,16 +368,20 @@ impl ClusterHandle {
                 .try_for_each(applied)
                 .map_err(incomplete)?;
         }
-        let saved = self.save_changes(self.request_deadline());
-        saved.await.map_err(incomplete)?;
+        if !self.stores.save_changes(self.request_deadline()).await {
+            return Err(incomplete(
+                "the metadata could not be saved for the next start",
+            ));
+        }
         let mut domains = Vec::new();
         for restored in &plan.domains {
             let Some((sharing, generation)) = restored else {
                 domains.push(None);
                 continue;
             };
-            let confirmed =
-                self.wait_for_confirmation(sharing, *generation, self.request_deadline());
+            let confirmed = self
+                .local
+                .await_purge(sharing, *generation, self.request_deadline());
             confirmed.await.map_err(incomplete)?;
             let view = local.consensus.view();
             let tag = view
@@ -424,10 +417,10 @@ impl ClusterHandle {
         } else {
             EntryClass::Cached
         };
-        let until = self.clock().deadline(RETRY_FOR);
+        let until = self.local.clock.deadline(RETRY_FOR);
         loop {
             // The entries that these replace were deleted from disk, so `kept` ones use the strongest acknowledgement.
-            let entries = self.entries(if entry.is_kept {
+            let entries = self.entries.with_ack(if entry.is_kept {
                 EntryAck::DiskIfWorking
             } else {
                 EntryAck::All

@@ -6,10 +6,10 @@ use ultrakv_cache::SLOT_COUNT;
 use ultrakv_cluster_protocol::replica::{CopyEntry, Key};
 use ultrakv_wire::NodeId;
 
+use super::Archives;
 use super::peer::{Request, unpack};
 use super::{BackupError, Cut, RETRY_FOR};
 use crate::entry::{SlotCursor, SlotPage};
-use crate::handle::ClusterHandle;
 
 const REQUEST_SLOTS_MAX: usize = 1_024;
 
@@ -28,10 +28,10 @@ impl UnreadSlots {
     /// Reads a page that makes progress. Slots may change owners meanwhile.
     pub(super) async fn read(
         &mut self,
-        cluster: &ClusterHandle,
+        cluster: &Archives,
         cut: Option<&Cut>,
     ) -> Result<Vec<CopyEntry>, BackupError> {
-        let until = cluster.clock().deadline(RETRY_FOR);
+        let until = cluster.local.clock.deadline(RETRY_FOR);
         loop {
             if let Some((node, slots)) = self.next(cluster, cut) {
                 let request = match cut {
@@ -56,12 +56,8 @@ impl UnreadSlots {
     }
 
     /// The owner of the first slot that is left, and some of its slots.
-    fn next(
-        &self,
-        cluster: &ClusterHandle,
-        cut: Option<&Cut>,
-    ) -> Option<(NodeId, Vec<SlotCursor>)> {
-        let view = cluster.inner.local.consensus.view();
+    fn next(&self, cluster: &Archives, cut: Option<&Cut>) -> Option<(NodeId, Vec<SlotCursor>)> {
+        let view = cluster.local.consensus.view();
         let owner = |slot: u16| match cut {
             Some(cut) => cut.holder(slot),
             None => Some(view.slots().get(slot)?.ownership.owner()?.node),

@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use ultrakv_actors::{BootId, Deadline, DomainTag};
 use ultrakv_cache::{ArenaId, BlockAddress};
 use ultrakv_cluster_protocol::directory::{Applied, Directory};
+use ultrakv_cluster_protocol::metadata::StoreKind;
 use ultrakv_wire::NodeId;
 
 /// A node's availability for block requests, ordered from best to worst.
@@ -24,6 +25,21 @@ pub enum NodeAvailability {
     Doubted,
     /// The node is declared down, or is not a member. Its blocks count as lost until it reports them again.
     Down,
+}
+
+/// The other members that may have blocks.
+#[derive(Clone, Debug, Default)]
+pub struct OtherStores {
+    /// The running members with a disk tier or a memory folder.
+    pub with_files: Vec<NodeId>,
+    /// The other running members.
+    pub without_files: Vec<NodeId>,
+    /// The members that are not running.
+    pub stopped: Vec<NodeId>,
+    /// Whether one of those has a disk tier or a memory folder.
+    pub stopped_have_files: bool,
+    /// Whether the cluster has a leader that could log a deletion.
+    pub has_leader: bool,
 }
 
 /// The target nodes of slots, and the availability of nodes.
@@ -64,23 +80,21 @@ pub trait BlockLayout: fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// Has the cluster record a deletion that this node's disk has yet to get, and returns whether it did.
-    fn defer_deletion<'a>(
+    /// The other members that a deletion must reach.
+    fn other_stores(&self) -> OtherStores {
+        OtherStores::default()
+    }
+
+    /// Has the cluster log a deletion that stores of these members have yet to get, and returns whether it did.
+    fn log_deletion<'a>(
         &'a self,
+        _domain: DomainTag,
         _addresses: &'a [BlockAddress],
+        _missed_by: &'a [NodeId],
+        _store: StoreKind,
         _deadline: Deadline,
     ) -> BoxFuture<'a, bool> {
         Box::pin(async { false })
-    }
-
-    /// As [`Self::defer_deletion`], with the blocks' domain.
-    fn defer_deletion_in<'a>(
-        &'a self,
-        _domain: DomainTag,
-        addresses: &'a [BlockAddress],
-        deadline: Deadline,
-    ) -> BoxFuture<'a, bool> {
-        self.defer_deletion(addresses, deadline)
     }
 
     /// Returns a receiver that is notified whenever targets or node availability change.

@@ -540,7 +540,7 @@ impl Feed {
         };
         let later = Some(now.add_ms(RETRY_MS));
         let is_known = outcomes.len() == outstanding.sections.len();
-        if !is_known || outcomes.contains(&ReportOutcome::LivesFull) {
+        if !is_known || outcomes.contains(&ReportOutcome::IncarnationsFull) {
             // Resend unchanged: sections that were already applied are then stale and have no effect.
             outstanding.retry_at = later;
             return;

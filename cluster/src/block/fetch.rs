@@ -347,7 +347,7 @@ fn low(node: NodeId) -> u64 {
 fn boots(holders: &[BlockHolder]) -> Vec<(NodeId, BootId)> {
     let holders = holders.iter();
     holders
-        .map(|holder| (holder.node(), holder.life.boot))
+        .map(|holder| (holder.node(), holder.incarnation.boot))
         .collect()
 }
 

@@ -58,7 +58,7 @@ impl WriteTerms {
 /// Writes blocks to this node.
 #[derive(Clone)]
 pub(super) struct LocalWriter {
-    me: NodeId,
+    pub(super) me: NodeId,
     pub(super) cache: CacheHandle,
     pub(super) clock: Clock,
     reports: Arc<BlockReports>,
@@ -186,7 +186,7 @@ impl LocalWriter {
         let listed = applied.wait_for(|_| {
             let holders = (self.directory)().holders(RecordLocation::of(address));
             let mut here = holders.iter().filter(|holder| holder.node() == self.me);
-            here.any(|holder| self.reports.is_present(holder.life.boot))
+            here.any(|holder| self.reports.is_present(holder.incarnation.boot))
         });
         match tokio::time::timeout(self.clock.remaining(deadline), listed).await {
             Ok(Ok(_)) => Ok(()),

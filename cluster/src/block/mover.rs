@@ -40,14 +40,14 @@ use ultrakv_wire::frame::Limits;
 use super::drain::Drain;
 use super::environment::{BlockArenas, BlockLayout, DirectorySource, NodeAvailability};
 use super::feed::BlockReports;
-use super::local::WriteTerms;
+use super::local::{LocalWriter, WriteTerms};
 use super::message::{Code, NAMES_MAX};
 use super::options::BlockOptions;
 use super::progress::Progress;
+use super::send::Sender;
 use super::serve::domain_of;
 use super::shortfall::Shortfall;
 use super::telemetry;
-use super::write::Writer;
 use crate::throttle::Throttle;
 
 /// Blocks checked per step. Their lookups take some tens of microseconds, and a drain stops within one step.
@@ -70,7 +70,8 @@ pub(super) struct MoverParts {
     pub(super) reports: Arc<BlockReports>,
     pub(super) layout: Arc<dyn BlockLayout>,
     pub(super) arenas: Arc<dyn BlockArenas>,
-    pub(super) writer: Writer,
+    pub(super) local: LocalWriter,
+    pub(super) sender: Sender,
     pub(super) throttle: Arc<Throttle>,
     pub(super) options: BlockOptions,
 }
@@ -579,7 +580,7 @@ impl Inner {
         let deadline = parts.clock.deadline(STEP_TIMEOUT);
         let addresses: Vec<_> = frame.iter().map(|copy| copy.address).collect();
         let domain = domain_of(tag, arena);
-        let terms = WriteTerms::for_copy(parts.writer.local.begin_copy(), deadline);
+        let terms = WriteTerms::for_copy(parts.local.begin_copy(), deadline);
         let is_current = !parts.layout.is_catching_up();
         let blocks = parts.cache.peek(&domain, &addresses, deadline).await;
         let Some(blocks) = blocks.ok().filter(|_| is_current) else {
@@ -592,7 +593,7 @@ impl Inner {
         let puts = frame.iter().zip(blocks);
         let puts = puts.filter_map(|(copy, block)| Some(self.put_of(copy, block?)));
         let puts: Vec<BlockPut> = puts.collect();
-        let sent = parts.writer.send(node, &domain, &puts, terms).await;
+        let sent = parts.sender.send(node, &domain, &puts, terms).await;
         let mut results = results.lock();
         // Declined blocks were still sent, and count against the rate limit.
         if !matches!(&sent, Err(error) if error.is_unsent()) {

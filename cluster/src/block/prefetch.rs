@@ -82,7 +82,7 @@ impl Inner {
             .filter(|holder| CODECS.contains(&holder.form.codec()));
         let rank = |node| (self.parts.layout.standing(node), node);
         let best = readable.map(|holder| rank(holder.node())).min();
-        let written_to = self.writer.recent_writes(&address.key).map(rank);
+        let written_to = self.sender.recent_writes(&address.key).map(rank);
         let best = best.or(written_to);
         match best.filter(|(availability, _)| *availability < NodeAvailability::Doubted) {
             Some((_, node)) => PrefetchLocation::There(link(node)),
@@ -102,7 +102,7 @@ impl Inner {
         let is_here = is_here.unwrap_or_else(|_| vec![false; addresses.len()]);
         let missing = addresses.iter().zip(&is_here).filter(|(_, is)| !**is);
         let wants: Vec<WantedBlock> = missing.map(|(address, _)| self.want(address, [])).collect();
-        let terms = WriteTerms::for_copy(self.writer.local.begin_copy(), deadline);
+        let terms = WriteTerms::for_copy(self.local.begin_copy(), deadline);
         let mut fetched = self
             .fetcher
             .fetch(&domain, &wants, deadline)
@@ -130,7 +130,7 @@ impl Inner {
                 pin: Pin::None,
                 ttl_ms: block.ttl_ms,
             };
-            outcomes.push(match self.writer.local.put(&domain, put, terms).await {
+            outcomes.push(match self.local.put(&domain, put, terms).await {
                 Ok(Code::Done) => FetchOutcome::Stored { bytes },
                 Ok(Code::Known) => FetchOutcome::Known,
                 _ => FetchOutcome::Failed,

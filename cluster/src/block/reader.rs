@@ -2,9 +2,9 @@
 //!
 //! A window is the blocks that are leased, fetched and decoded together; [`window`] reads one.
 
-mod uses;
 mod window;
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::fmt;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use std::ops::Range;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use ultrakv_actors::clock::Deadline;
-use ultrakv_actors::{BlockLease, Domain, LeasedBlock, RequestError};
+use ultrakv_actors::{BlockLease, Domain, RequestError};
 use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::{BlockAddress, Codec};
 
@@ -43,6 +43,8 @@ pub enum Destination {
     Socket,
     /// A GPU, which itself decodes the local blocks that this function accepts.
     Gpu(fn(&BlockLease) -> bool),
+    /// The cluster itself, which takes the blocks as they are stored. That is no client's read.
+    Cluster,
 }
 
 /// A block to read.
@@ -66,13 +68,13 @@ impl ReadItem {
     }
 }
 
-/// A read of some blocks of a chain, which need not be consecutive.
-#[derive(Clone, Copy, Debug)]
+/// A read of blocks.
+#[derive(Clone, Debug)]
 pub struct ReadRequest<'a> {
-    domain: &'a Domain,
-    chain: &'a [BlockAddress],
-    items: &'a [ReadItem],
-    deadline: Deadline,
+    pub(super) domain: &'a Domain,
+    selection: Selection<'a>,
+    pub(super) items: Cow<'a, [ReadItem]>,
+    pub(super) deadline: Deadline,
     /// The blocks that count as used.
     pub count_use: CountUse<'a>,
     /// Where the blocks go.
@@ -82,17 +84,44 @@ pub struct ReadRequest<'a> {
 }
 
 impl<'a> ReadRequest<'a> {
-    /// A whole transfer to host memory. `chain` begins at its root, and leads to the items' holders.
+    /// Some blocks of a chain, which need not be consecutive. `chain` begins at its root, and leads to the items' holders.
     #[must_use]
-    pub const fn new(
+    pub const fn of_chain(
         domain: &'a Domain,
         chain: &'a [BlockAddress],
         items: &'a [ReadItem],
         deadline: Deadline,
     ) -> Self {
+        Self::new(
+            domain,
+            Selection::OfChain(chain),
+            Cow::Borrowed(items),
+            deadline,
+        )
+    }
+
+    /// The leading blocks of a chain that are cached on any node.
+    #[must_use]
+    pub fn prefix(domain: &'a Domain, chain: &[BlockAddress], deadline: Deadline) -> Self {
+        Self::new(domain, Selection::Prefix, items_of(chain), deadline)
+    }
+
+    /// Named blocks, each from any node that has it.
+    #[must_use]
+    pub fn named(domain: &'a Domain, blocks: &[BlockAddress], deadline: Deadline) -> Self {
+        Self::new(domain, Selection::Loose, items_of(blocks), deadline)
+    }
+
+    /// A whole transfer to host memory.
+    const fn new(
+        domain: &'a Domain,
+        selection: Selection<'a>,
+        items: Cow<'a, [ReadItem]>,
+        deadline: Deadline,
+    ) -> Self {
         Self {
             domain,
-            chain,
+            selection,
             items,
             deadline,
             count_use: CountUse::OwnBlocks,
@@ -101,11 +130,17 @@ impl<'a> ReadRequest<'a> {
         }
     }
 
+    /// Only the items of a chain have known sizes. Any other read is one window.
     fn windows(&self) -> VecDeque<Range<usize>> {
         let mut windows = VecDeque::new();
         let mut start = 0;
         while let Some(rest @ [_, ..]) = self.items.get(start..) {
-            let length = window_length(rest.iter().map(|item| item.bytes), self.window_bytes);
+            let length = match self.selection {
+                Selection::OfChain(_) => {
+                    window_length(rest.iter().map(|item| item.bytes), self.window_bytes)
+                }
+                Selection::Loose | Selection::Prefix => rest.len(),
+            };
             windows.push_back(start..start + length);
             start += length;
         }
@@ -113,10 +148,14 @@ impl<'a> ReadRequest<'a> {
     }
 
     /// The chain up to the last of these items; all of it if there are none.
-    fn chain_to(&self, items: &[ReadItem]) -> &'a [BlockAddress] {
+    pub(super) fn chain_to(&self, items: &[ReadItem]) -> &'a [BlockAddress] {
+        let Selection::OfChain(chain) = self.selection else {
+            return &[];
+        };
         let length = items.iter().map(|item| item.chain_length).max();
-        let length = length.unwrap_or(self.chain.len());
-        self.chain.get(..length).debug_unwrap_or(self.chain)
+        chain
+            .get(..length.unwrap_or(chain.len()))
+            .debug_unwrap_or(chain)
     }
 }
 
@@ -146,7 +185,8 @@ type WindowResult = Result<Vec<Option<ReadBlock>>, RequestError>;
 pub struct BlockReader<'a> {
     router: &'a Blocks,
     request: ReadRequest<'a>,
-    counted_by: CountedBy,
+    /// What counts the blocks' use; `None` until the read has begun.
+    counted_by: Option<CountedBy>,
     /// The items of each window that has not been started.
     unread: VecDeque<Range<usize>>,
     in_flight: FuturesOrdered<BoxFuture<'a, WindowResult>>,
@@ -158,18 +198,9 @@ impl BlockReader<'_> {
     /// Returns the blocks of the next window, or none after the last. The read ends at the first missing block.
     ///
     /// # Errors
-    /// If this node's cache did not respond.
+    /// If this node's cache did not respond; the caller treats the remaining blocks as missing.
     pub async fn next_window(&mut self) -> Result<Option<Vec<ReadBlock>>, RequestError> {
-        let in_flight_max = match self.request.destination {
-            Destination::Socket => 1,
-            Destination::Memory | Destination::Gpu(_) => WINDOWS_IN_FLIGHT,
-        };
-        while self.in_flight.len() < in_flight_max
-            && let Some(range) = self.unread.pop_front()
-        {
-            self.start(range);
-        }
-        let Some(blocks) = self.in_flight.next().await.transpose()? else {
+        let Some(blocks) = self.read_next().await? else {
             return Ok(None);
         };
         if blocks.iter().any(Option::is_none) {
@@ -180,23 +211,86 @@ impl BlockReader<'_> {
         Ok(Some(blocks.into_iter().map_while(|block| block).collect()))
     }
 
-    fn start(&mut self, range: Range<usize>) {
-        let Self {
-            router,
-            request,
-            counted_by,
+    /// Returns every block, and `None` for each that is missing. A prefix ends before its first missing block.
+    ///
+    /// # Errors
+    /// If this node's cache did not respond; the caller treats all blocks as missing.
+    pub async fn all(mut self) -> Result<Vec<Option<BlockLease>>, RequestError> {
+        let mut leases = Vec::new();
+        while let Some(blocks) = self.read_next().await? {
+            leases.extend(blocks.into_iter().map(|block| Some(block?.lease)));
+        }
+        Ok(leases)
+    }
+
+    async fn read_next(&mut self) -> Result<Option<Vec<Option<ReadBlock>>>, RequestError> {
+        let counted_by = match self.counted_by {
+            Some(counted_by) => counted_by,
+            None => self.begin().await?,
+        };
+        self.counted_by = Some(counted_by);
+        let in_flight_max = match self.request.destination {
+            Destination::Socket => 1,
+            Destination::Memory | Destination::Gpu(_) | Destination::Cluster => WINDOWS_IN_FLIGHT,
+        };
+        while self.in_flight.len() < in_flight_max
+            && let Some(range) = self.unread.pop_front()
+        {
+            self.start(range, counted_by);
+        }
+        self.in_flight.next().await.transpose()
+    }
+
+    /// Counts the transfer's use unless its only window can, and finds the blocks that the disk should read ahead.
+    async fn begin(&mut self) -> Result<CountedBy, RequestError> {
+        let router = &self.router.inner;
+        let request = &self.request;
+        let is_for_gpu = matches!(request.destination, Destination::Gpu(_));
+        let has_windows = self.unread.len() > 1;
+        let addresses = || addresses_of(&request.items);
+        match request.count_use {
+            // It saves a step of the shard, but would promote the blocks to any GPU.
+            CountUse::OwnBlocks if !has_windows && !is_for_gpu => return Ok(CountedBy::Window),
+            CountUse::OwnBlocks => router.count_use(request, &addresses()).await?,
+            CountUse::Transfer(used) => router.count_use(request, used).await?,
+            CountUse::AlreadyCounted => {}
+        }
+        let cache = &router.parts.cache;
+        if has_windows && cache.disk().is_some() {
+            let addresses = addresses();
+            let is_resident = cache.are_resident(&addresses, request.deadline).await?;
+            for (item, is_resident) in addresses.into_iter().enumerate().zip(is_resident) {
+                if !is_resident {
+                    self.absent.push(item);
+                }
+            }
+        }
+        Ok(CountedBy::Transfer)
+    }
+
+    fn start(&mut self, range: Range<usize>, counted_by: CountedBy) {
+        let router = self.router;
+        let ReadRequest {
+            domain,
+            mut selection,
+            deadline,
+            destination,
             ..
-        } = *self;
-        let items = &request.items[range];
+        } = self.request;
+        let items = &self.request.items[range];
+        let addresses = addresses_of(items);
+        if let Selection::OfChain(chain) = &mut selection {
+            *chain = self.request.chain_to(items);
+        }
         self.in_flight.push_back(Box::pin(async move {
             let window = Window {
-                domain: request.domain,
-                addresses: &addresses_of(items),
-                selection: Selection::OfChain(request.chain_to(items)),
+                domain,
+                addresses: &addresses,
+                selection,
                 counted_by,
-                deadline: request.deadline,
+                deadline,
             };
-            router.read_decoded(&window, request.destination).await
+            router.read_decoded(&window, destination).await
         }));
     }
 
@@ -214,104 +308,31 @@ impl BlockReader<'_> {
 }
 
 impl Blocks {
-    /// Counts a read's use, and returns its reader.
-    ///
-    /// # Errors
-    /// If this node's cache did not respond.
-    pub async fn read<'a>(
-        &'a self,
-        request: ReadRequest<'a>,
-    ) -> Result<BlockReader<'a>, RequestError> {
-        let router = &self.inner;
-        let windows = request.windows();
-        let addresses = addresses_of(request.items);
-        let is_for_gpu = matches!(request.destination, Destination::Gpu(_));
-        let mut counted_by = CountedBy::Transfer;
-        match request.count_use {
-            // It saves a step of the shard, but would promote the blocks to any GPU.
-            CountUse::OwnBlocks if windows.len() == 1 && !is_for_gpu => {
-                counted_by = CountedBy::Window
-            }
-            CountUse::OwnBlocks => router.count_use(&request, &addresses).await?,
-            CountUse::Transfer(used) => router.count_use(&request, used).await?,
-            CountUse::AlreadyCounted => {}
-        }
-        let mut absent = Vec::new();
-        if windows.len() > 1 && router.parts.cache.disk().is_some() {
-            let is_resident = router
-                .parts
-                .cache
-                .are_resident(&addresses, request.deadline)
-                .await?;
-            let items = addresses.into_iter().enumerate().zip(is_resident);
-            absent.extend(items.filter_map(|(item, is_resident)| (!is_resident).then_some(item)));
-        }
-        Ok(BlockReader {
+    /// Returns the reader of these blocks. The read begins when that is first asked for some.
+    #[must_use]
+    pub fn read<'a>(&'a self, request: ReadRequest<'a>) -> BlockReader<'a> {
+        BlockReader {
             router: self,
+            unread: request.windows(),
             request,
-            counted_by,
-            unread: windows,
+            counted_by: None,
             in_flight: FuturesOrdered::new(),
-            absent,
-        })
-    }
-
-    /// Reads each of these blocks from any node that has it, as one window.
-    ///
-    /// # Errors
-    /// If this node's cache did not respond; the caller treats all blocks as missing.
-    pub async fn read_named(
-        &self,
-        domain: &Domain,
-        addresses: &[BlockAddress],
-        deadline: Deadline,
-    ) -> Result<Vec<Option<BlockLease>>, RequestError> {
-        let window = Window::whole(domain, addresses, Selection::Loose, deadline);
-        let blocks = self.read_decoded(&window, Destination::Memory).await?;
-        Ok(blocks.into_iter().map(|block| Some(block?.lease)).collect())
-    }
-
-    /// Reads the leading blocks of a chain that are cached on any node, as one window.
-    ///
-    /// # Errors
-    /// If this node's cache did not respond; the caller proceeds as if none were cached.
-    pub async fn read_prefix(
-        &self,
-        domain: &Domain,
-        chain: &[BlockAddress],
-        deadline: Deadline,
-    ) -> Result<Vec<LeasedBlock>, RequestError> {
-        let window = Window::whole(domain, chain, Selection::Prefix, deadline);
-        let blocks = self.read_decoded(&window, Destination::Memory).await?;
-        let leading = blocks.into_iter().map_while(|block| block);
-        Ok(leading.map(|block| block.lease.into()).collect())
-    }
-
-    /// As [`Self::read_named`], with each block as it is stored. It does not count as a client's read.
-    pub(crate) async fn read_encoded(
-        &self,
-        domain: &Domain,
-        addresses: &[BlockAddress],
-        deadline: Deadline,
-    ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
-        let window = Window::whole(domain, addresses, Selection::Loose, deadline);
-        let blocks = self.inner.read_window(&window).await?.into_iter();
-        Ok(blocks.map(|block| Some(block?.lease.into())).collect())
+            absent: Vec::new(),
+        }
     }
 
     /// Reads a window, and decodes the blocks that the destination cannot take as they are stored.
-    pub(super) async fn read_decoded(
-        &self,
-        window: &Window<'_>,
-        destination: Destination,
-    ) -> WindowResult {
+    async fn read_decoded(&self, window: &Window<'_>, destination: Destination) -> WindowResult {
         let blocks = self.inner.read_window(window).await?;
+        if matches!(destination, Destination::Cluster) {
+            return Ok(blocks);
+        }
         let is_usable = |block: &ReadBlock| {
             let header = &block.lease.header;
             let is_readable = match destination {
                 _ if header.codec == Codec::Raw => true,
                 Destination::Gpu(decodes) => !block.is_fetched && decodes(&block.lease),
-                Destination::Memory | Destination::Socket => false,
+                Destination::Memory | Destination::Socket | Destination::Cluster => false,
             };
             is_readable && window.domain.encoding().takes(header)
         };
@@ -319,7 +340,8 @@ impl Blocks {
             true => blocks,
             false => self.decode(window, blocks, is_usable).await,
         };
-        self.count_reads(window.addresses.len(), blocks.iter().flatten().count());
+        let found = blocks.iter().flatten().count();
+        self.traffic().count_reads(window.addresses.len(), found);
         Ok(blocks)
     }
 
@@ -347,6 +369,11 @@ impl Blocks {
         }
         blocks
     }
+}
+
+fn items_of<'a>(addresses: &[BlockAddress]) -> Cow<'a, [ReadItem]> {
+    let item = |address: &BlockAddress| ReadItem::new(*address, 0, 0);
+    addresses.iter().map(item).collect()
 }
 
 fn addresses_of(items: &[ReadItem]) -> Vec<BlockAddress> {

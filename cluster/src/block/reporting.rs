@@ -138,7 +138,7 @@ impl DirectoryReporting {
         // One for each shard at most, bounded by its deadline.
         tokio::spawn(async move {
             let page = cache.tell_blocks(request.shard, request.from, request.blocks_max, deadline);
-            let response = page.await.ok().map(|page| (page.life, page.next));
+            let response = page.await.ok().map(|page| (page.boot, page.next));
             let has_responded = response.is_some();
             reports.paged(request, response);
             // A shard that did not respond is retried at the next tick, not at once.

@@ -1,14 +1,16 @@
-//! The block router: looks in the local cache, then in the directory, then at the holders that the directory names.
+//! The interface to the cluster's blocks, and the state that its five operations share.
 //!
-//! It never returns unverified bytes, and never waits beyond the caller's deadline.
+//! Each looks in the local cache, then in the directory, then at the holders that the directory names. None returns unverified
+//! bytes, or waits beyond the caller's deadline.
 
 use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use ultrakv_actors::clock::{Clock, Deadline};
-use ultrakv_actors::{BlockPut, CacheHandle, ChildSpec, Domain, PutError, RequestError, Stored};
+use ultrakv_actors::buffer_limit::pool_bytes;
+use ultrakv_actors::clock::Clock;
+use ultrakv_actors::{CacheHandle, ChildSpec};
 use ultrakv_cache::BlockAddress;
 use ultrakv_cluster_protocol::directory::{BlockHolder, RecordLocation};
 use ultrakv_cluster_transport::peer::Callers;
@@ -19,22 +21,25 @@ use super::environment::{BlockArenas, BlockLayout, DirectorySource, RecordSink};
 use super::feed::BlockReports;
 use super::fetch::{CODECS, Fetcher, FetcherParts, TRIES_MAX, WantedBlock};
 use super::holders::Search;
+use super::local::LocalWriter;
 use super::mover::{BlockMover, MoverParts};
-use super::options::{Ack, BlockOptions};
+use super::options::BlockOptions;
 use super::peer_limits::PeerLimits;
 use super::prefetch::RouterSink;
 use super::recent::{RecentWrites, SeenOnce};
 use super::reporting::DirectoryReporting;
+use super::send::Sender;
 use super::serve::BlockService;
 use super::slow::SlowPeers;
-use super::traffic::{BlockTraffic, TrafficCounters};
-use super::write::Writer;
+use super::traffic::TrafficCounters;
 use crate::throttle::Throttle;
 
 /// The limit on concurrent tasks that store local copies of blocks fetched a second time.
 const COPIERS_MAX: usize = 4;
 /// The limit on concurrent tasks that report a transfer's use to other nodes.
 const USE_REPORTS_MAX: usize = 256;
+/// The limit on copies that continue after their write was acknowledged.
+const LATER_COPIES_BYTES_MAX: usize = 256 << 20;
 
 /// The dependencies of the distributed block cache.
 #[derive(Clone)]
@@ -91,7 +96,9 @@ impl BlockParts {
         let inner = Arc::new(Inner {
             parts: self.clone(),
             fetcher: Arc::new(Fetcher::new(fetcher)),
-            writer: Writer::new(self, peer_limits),
+            local: LocalWriter::new(self),
+            sender: Sender::new(self, peer_limits),
+            later_copies: Arc::new(Semaphore::new(pool_bytes(LATER_COPIES_BYTES_MAX) >> 10)),
             slow: Mutex::default(),
             seen: Mutex::default(),
             searches: Mutex::default(),
@@ -119,7 +126,8 @@ impl BlockParts {
             reports: Arc::clone(&self.reports),
             layout: Arc::clone(&self.layout),
             arenas: Arc::clone(&self.arenas),
-            writer: Writer::new(self, Arc::new(PeerLimits::new(1, 0))),
+            local: LocalWriter::new(self),
+            sender: Sender::new(self, Arc::new(PeerLimits::new(1, 0))),
             throttle: Arc::clone(&self.throttle),
             options: self.options,
         })
@@ -148,7 +156,8 @@ impl fmt::Debug for BlockParts {
     }
 }
 
-/// Reads and writes blocks across the cluster. Clones share the same state.
+/// The blocks of the whole cluster: [`Self::locate`], [`Self::read`], [`Self::write`], [`Self::hint`] and [`Self::remove`]. Clones share
+/// the same state.
 #[derive(Clone)]
 pub struct Blocks {
     pub(super) inner: Arc<Inner>,
@@ -156,7 +165,10 @@ pub struct Blocks {
 
 pub(super) struct Inner {
     pub(super) parts: BlockParts,
-    pub(super) writer: Writer,
+    pub(super) local: LocalWriter,
+    pub(super) sender: Sender,
+    /// Permits, in KiB, for copies that continue after their write was acknowledged.
+    pub(super) later_copies: Arc<Semaphore>,
     pub(super) fetcher: Arc<Fetcher>,
     pub(super) slow: Mutex<SlowPeers>,
     pub(super) seen: Mutex<SeenOnce>,
@@ -168,72 +180,10 @@ pub(super) struct Inner {
 }
 
 impl Blocks {
-    /// Counts a client's read of `requested` blocks, if it did not pass through a reader.
-    pub fn count_reads(&self, requested: usize, found: usize) {
-        self.inner.traffic.count_reads(requested, found);
-    }
-
-    /// Returns the block reads and writes of this node's clients.
+    /// The block reads and writes of this node's clients.
     #[must_use]
-    pub fn traffic(&self) -> BlockTraffic {
-        self.inner.traffic.totals()
-    }
-
-    /// Returns how many leading blocks of a chain are cached on any node. The result is a hint.
-    ///
-    /// # Errors
-    /// If this node's cache did not respond; the caller proceeds as if none were cached.
-    pub async fn match_prefix(
-        &self,
-        domain: &Domain,
-        chain: &[BlockAddress],
-        deadline: Deadline,
-    ) -> Result<usize, RequestError> {
-        let cache = &self.inner.parts.cache;
-        let here = cache.match_prefix(domain, chain, deadline).await?;
-        if here == chain.len() || self.inner.is_alone() {
-            return Ok(here);
-        }
-        Ok(self.inner.survey(domain, chain, here, deadline).await?.end)
-    }
-
-    /// Encodes a block, stores it on its slot's target nodes, and returns when `ack` is satisfied. For chains, see [`Self::write_chain`].
-    ///
-    /// It can then be read through this node, and through every node once its directory record is committed. `Copies` has the number
-    /// of nodes that hold it by then.
-    ///
-    /// # Errors
-    /// If the block fits on no node, or all capacity is in use. Also if no response arrived, in which case it may or may not be stored.
-    pub async fn store(
-        &self,
-        domain: &Domain,
-        put: BlockPut,
-        ack: Ack,
-        deadline: Deadline,
-    ) -> Result<Stored, PutError> {
-        // A standalone node has no peers to inform, so every client finds the block as soon as it is stored.
-        let ack = match ack {
-            Ack::Committed if self.inner.is_alone() => Ack::One,
-            ack => ack,
-        };
-        let coder = self.inner.parts.cache.coder();
-        let put = coder.encode(domain, put, deadline).await;
-        let stored = self.store_encoded(domain, put, ack, deadline).await?;
-        if stored != Stored::Known {
-            self.inner.traffic.count_write();
-        }
-        Ok(stored)
-    }
-
-    /// As [`Self::store`], for a block that is encoded already. It does not count as a client's write.
-    pub(crate) async fn store_encoded(
-        &self,
-        domain: &Domain,
-        put: BlockPut,
-        ack: Ack,
-        deadline: Deadline,
-    ) -> Result<Stored, PutError> {
-        self.inner.writer.put(domain, put, ack, deadline).await
+    pub fn traffic(&self) -> &TrafficCounters {
+        &self.inner.traffic
     }
 }
 
@@ -256,6 +206,14 @@ impl Inner {
 
     pub(super) fn is_writable(&self, node: NodeId) -> bool {
         self.parts.layout.is_up(node)
+    }
+
+    /// The nodes that should get a new block of a slot: its first targets that can be written to.
+    pub(super) fn targets(&self, slot: u16) -> Vec<NodeId> {
+        let mut targets = self.parts.layout.targets(slot);
+        targets.retain(|node| self.is_writable(*node));
+        targets.truncate(self.parts.options.copies.max(1));
+        targets
     }
 
     pub(super) fn is_available(&self, node: NodeId) -> bool {
@@ -293,7 +251,7 @@ impl Inner {
         address: &BlockAddress,
         likely: impl IntoIterator<Item = NodeId>,
     ) -> WantedBlock {
-        let seen_on = self.writer.recent_writes(&address.key);
+        let seen_on = self.sender.recent_writes(&address.key);
         let likely = seen_on.into_iter().chain(likely);
         let likely = likely.filter(|node| *node != self.parts.me && self.is_available(*node));
         WantedBlock {

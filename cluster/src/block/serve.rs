@@ -15,6 +15,7 @@ use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{
     BlockLease, CacheHandle, Domain, DomainTag, Encoding, PutError, RequestError, Stored,
 };
+use ultrakv_base::errors;
 use ultrakv_base::{to_u64, to_usize};
 use ultrakv_cache::{EffectiveDomain, PinOutcome, PutRefusal};
 use ultrakv_cluster_transport::peer::{Gathered, Payload, PeerMessage, Refused, discard};
@@ -30,12 +31,12 @@ use super::message::{
     BlockWriteRequest, Code, CodesResponse, Found, MalformedList, Packed, Pieces, ProbeResponse,
     pack_addresses, pack_found, pin_of, unpack_addresses, unpack_puts,
 };
-use super::named::ancestors_here;
 use super::options::BlockOptions;
 use super::remove::remove_here;
 use super::router::BlockParts;
+use super::send::count_offered;
 use super::telemetry;
-use super::write::count_offered;
+use super::writer::ancestors_here;
 
 /// The limit on peers whose requests are tracked at once. Idle peers are dropped first.
 const PEERS_MAX: usize = 256;
@@ -517,6 +518,6 @@ fn unreadable(error: WireError) -> Refused {
     Refused {
         code: error.code().to_owned(),
         message: error.to_string(),
-        hint: error.hint().to_owned(),
+        hint: errors::hint(error.code()).to_owned(),
     }
 }

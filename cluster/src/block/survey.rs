@@ -199,7 +199,7 @@ impl Inner {
         if let Some(parent) = first.checked_sub(1)
             && let Some(node) = chain
                 .get(parent)
-                .and_then(|it| self.writer.recent_writes(&it.key))
+                .and_then(|it| self.sender.recent_writes(&it.key))
             && self.is_available(node)
             && !self.is_slow(node)
         {
@@ -263,6 +263,9 @@ impl Inner {
         deadline: Deadline,
     ) -> Survey {
         let mut survey = Survey::of(attachments);
+        if chain.is_empty() {
+            return survey;
+        }
         // A load needs the last ones.
         let depths = survey.length.saturating_sub(ROUND_BLOCKS_MAX)..survey.length;
         let nodes = self.holders_near_end(chain).into_iter();
@@ -353,7 +356,7 @@ impl Inner {
         let others = [
             self.slot_owner(missing),
             survey.announced.get(&end).copied(),
-            self.writer.recent_writes(&missing.key),
+            self.sender.recent_writes(&missing.key),
             self.parts.reports.announced.lock().get(&missing.key),
         ];
         let others: BTreeSet<NodeId> = others.into_iter().flatten().collect();
@@ -436,7 +439,7 @@ impl Inner {
                 deepest = Some(depth);
                 if depth >= survey.end {
                     // Remember the holder, so that this node can relay a read of the block.
-                    self.writer.record_write(block.key, node);
+                    self.sender.record_write(block.key, node);
                 }
             }
         }
@@ -474,7 +477,7 @@ impl Inner {
             stored_at,
             turnover,
         };
-        let call = self.writer.act(node, domain.tag, act, blocks, deadline);
+        let call = self.sender.act(node, domain.tag, act, blocks, deadline);
         let sent = clock.now();
         let is_valid =
             |it: &ProbeResponse| it.held.0.len() == blocks.len() && it.load.turnover.is_finite();

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use ultrakv_actors::{
     ActorState, BlockPut, BlockWatcher, CacheHandle, ChildSpec, Deadline, Domain, DomainTag,
-    LeasedBlock, Node, NodePlan, Stored,
+    LeasedBlock, Node, NodePlan, PutError, RequestError, Stored,
 };
 use ultrakv_cache::{
     ArenaId, BlockAddress, BlockHeader, BlockKind, BlockLayout as TensorLayout, Budget,
@@ -291,13 +291,63 @@ struct Fixture {
 
 /// These tests write blocks as they are stored, without codecs.
 impl Blocks {
+    pub(crate) async fn store(
+        &self,
+        domain: &Domain,
+        put: BlockPut,
+        ack: Ack,
+        deadline: Deadline,
+    ) -> Result<Stored, PutError> {
+        let writer = self.write(domain, Placement::Slot(&put, ack), deadline);
+        let outcomes = writer.await?.put_encoded(&[put], deadline).await?;
+        Ok(outcomes[0])
+    }
+
     async fn put(
         &self,
         domain: &Domain,
         put: BlockPut,
         deadline: Deadline,
-    ) -> Result<Stored, ultrakv_actors::PutError> {
-        self.store_encoded(domain, put, Ack::One, deadline).await
+    ) -> Result<Stored, PutError> {
+        self.store(domain, put, Ack::One, deadline).await
+    }
+
+    pub(crate) async fn match_prefix(
+        &self,
+        domain: &Domain,
+        chain: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<usize, RequestError> {
+        let found = self.locate(domain, Lookup::prefix(chain), deadline).await?;
+        Ok(found.holders.len())
+    }
+
+    async fn read_prefix(
+        &self,
+        domain: &Domain,
+        chain: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<Vec<LeasedBlock>, RequestError> {
+        let blocks = self
+            .read(ReadRequest::prefix(domain, chain, deadline))
+            .all();
+        Ok(blocks
+            .await?
+            .into_iter()
+            .map(|it| it.unwrap().into())
+            .collect())
+    }
+
+    async fn read_encoded(
+        &self,
+        domain: &Domain,
+        blocks: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
+        let mut read = ReadRequest::named(domain, blocks, deadline);
+        read.destination = Destination::Cluster;
+        let blocks = self.read(read).all().await?;
+        Ok(blocks.into_iter().map(|it| it.map(Into::into)).collect())
     }
 }
 
@@ -449,7 +499,7 @@ impl Fixture {
                         (
                             location(listed.key, listed.slot),
                             member.parts.me,
-                            page.life,
+                            page.boot,
                         )
                     });
                     held.extend(locations);
@@ -471,7 +521,9 @@ impl Fixture {
                     key: listing.key,
                 };
                 let holders = listing.holders.iter();
-                listed.extend(holders.map(|holder| (location, holder.node(), holder.life.boot)));
+                listed.extend(
+                    holders.map(|holder| (location, holder.node(), holder.incarnation.boot)),
+                );
             }
         }
         held == listed

@@ -16,15 +16,17 @@ pub struct BlockTraffic {
     pub written: u64,
 }
 
+/// The counters behind [`BlockTraffic`].
 #[derive(Debug, Default)]
-pub(crate) struct TrafficCounters {
+pub struct TrafficCounters {
     found: AtomicU64,
     not_found: AtomicU64,
     written: AtomicU64,
 }
 
 impl TrafficCounters {
-    pub(crate) fn count_reads(&self, requested: usize, found: usize) {
+    /// Counts a client's read of `requested` blocks. A [`super::BlockReader`] counts its own.
+    pub fn count_reads(&self, requested: usize, found: usize) {
         // Adding zero would still take the cache line from the other cores.
         if found > 0 {
             self.found.fetch_add(to_u64(found), Ordering::Relaxed);
@@ -39,7 +41,9 @@ impl TrafficCounters {
         self.written.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn totals(&self) -> BlockTraffic {
+    /// The counts since the node started.
+    #[must_use]
+    pub fn totals(&self) -> BlockTraffic {
         BlockTraffic {
             found: self.found.load(Ordering::Relaxed),
             not_found: self.not_found.load(Ordering::Relaxed),

@@ -4,7 +4,7 @@
 //! requests from this node and its peers, carries replication messages, and handles shard restarts.
 //!
 //! ```text
-//!   metadata view ──learn, set_roll──► SlotStates ◄──learn── Moved responses
+//!   metadata view ──learn, set_live_members──► SlotStates ◄──learn── Moved responses
 //!                                        │ changed slots, by shard
 //!   EntryRouter ──request────► port      ▼
 //!   peers ──Kind::EntryNote──►  EntryShard (in the shard's step) ── Replica × slot ── EntryTable
@@ -32,7 +32,7 @@ mod tenure;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-pub(crate) use self::log::EntryLog;
+pub(crate) use self::log::{EntryLog, Marker};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 pub(crate) use cut::{CutId, CutStep};
@@ -170,7 +170,7 @@ impl EntryHost {
             .map(|slot| u16::try_from(cache.box_shard(EntryBox(slot))).unwrap_or(u16::MAX))
             .collect();
         let ports: Vec<ExtensionPort> = (0..cache.shards())
-            .filter_map(|shard| cache.guest(shard))
+            .filter_map(|shard| cache.extension(shard))
             .collect();
         let incarnations = watch::Sender::new(vec![None; ports.len()]);
         Self {
@@ -202,7 +202,7 @@ impl EntryHost {
 
     /// Sets the live members: the incarnations that the metadata lists for this node's shards, the nodes that are alive, and the
     /// retired domains. Updates must be applied in order, each before the slot states that depend on it.
-    pub fn set_roll(&self, live_members: LiveMembers) {
+    pub fn set_live_members(&self, live_members: LiveMembers) {
         if self.shared.slot_states.set_live_members(live_members) {
             self.shared.wake_all();
         }
@@ -211,7 +211,7 @@ impl EntryHost {
     /// Returns the incarnations of this node's running shards, in order; `None` for one that has not started. The metadata must
     /// list an incarnation, which ends the previous one, before its replicas do anything.
     #[must_use]
-    pub fn lives(&self) -> watch::Receiver<Vec<Option<BootId>>> {
+    pub fn incarnations(&self) -> watch::Receiver<Vec<Option<BootId>>> {
         self.shared.incarnations.subscribe()
     }
 

@@ -29,6 +29,7 @@ pub use request::{EntryAck, EntryError, EntryFound, EntryOptions, EntryRefusal};
 use ultrakv_actors::clock::{Clock, Deadline, Now};
 use ultrakv_actors::telemetry::ROUTE;
 use ultrakv_actors::{Domain, RequestError, telemetry};
+use ultrakv_base::errors;
 use ultrakv_cache::{EntryClass, entry_slot};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
@@ -376,7 +377,11 @@ impl EntryRouter {
             Ok(response) => response,
             Err(SubmitError::Unsent(RequestError::Busy)) => {
                 let message = RequestError::Busy.to_string();
-                return Err(refused(BUSY, message, RequestError::Busy.hint()));
+                return Err(refused(
+                    BUSY,
+                    message,
+                    errors::hint(RequestError::Busy.code()),
+                ));
             }
             Err(SubmitError::InDoubt(_)) if !is_read => SlotResponse::Unknown,
             Err(_) => SlotResponse::Retry(Delay::Ownerless),

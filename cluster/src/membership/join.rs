@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use ultrakv_base::errors;
 use ultrakv_cluster_protocol::metadata::{
     ClusterId, FieldName, Found, MemberJoin, MemberState, Outcome, Refusal, View,
 };
@@ -18,25 +19,13 @@ use super::bootstrap::InitialMembers;
 use super::version::ClusterTooOld;
 use crate::local::LocalNode;
 use crate::network::addresses::resolve;
+use crate::plan::Origin;
 
 /// The timeout of one attempt to enter the cluster.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 const ROLE_REFUSED: &str = "cluster.blocks_only is refused until every member is upgraded, and for a full member until it has left \
                             with `ultrakv node drain --leave`";
-
-/// How a node with an empty store enters its cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
-    /// The node founds a new cluster.
-    Found,
-    /// The node founds a cluster, unless one of these seeds (`host:port`) is already in one, which it then joins.
-    FoundOrJoin(Vec<String>),
-    /// The node joins through one of these members (`host:port`).
-    Join(Vec<String>),
-    /// The node waits for a request to join a cluster.
-    Wait,
-}
 
 /// This incarnation's progress in entering its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -257,7 +246,7 @@ impl Joining {
             ControlError::NotLeader { .. } => ControlError::Unavailable,
             error => error,
         });
-        let joined = joined.map_err(|error| format!("{error} ({})", error.hint()))?;
+        let joined = joined.map_err(|error| format!("{error} ({})", errors::hint(error.code())))?;
         match joined.outcome {
             Outcome::Applied(_) => {
                 let applied = self
@@ -281,7 +270,7 @@ impl Joining {
             Outcome::Refused(refusal) => Err(format!(
                 "{}: {refusal} ({})",
                 refusal.code(),
-                refusal.hint()
+                errors::hint(refusal.code())
             )),
             // Another incarnation of this node registered in between; the next attempt sees it.
             Outcome::Stale(_) => {

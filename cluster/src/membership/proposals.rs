@@ -22,7 +22,7 @@ use ultrakv_wire::Incarnation;
 
 use crate::block::{RecordSink, SinkError};
 use crate::entry::{Proposer, ticks};
-use crate::membership::worker::Failed;
+use ultrakv_actors::supervise::Failed;
 
 /// Slot commands per Raft proposal. The number that wait is bounded by the number of slots, since each has at most one.
 const CHUNK: usize = 512;

@@ -6,28 +6,25 @@ use std::time::Duration;
 use std::{fs, io};
 
 use futures::future::join_all;
+use ultrakv_cluster_raft::tenure::TenureCell;
 
+use super::Joining;
 use super::join::ATTEMPT_TIMEOUT;
-use super::{Joining, Origin};
-use crate::handle::ClusterHandle;
-use crate::start::consensus_folder;
+use crate::plan::{ClusterPlan, Origin, consensus_folder};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-impl ClusterHandle {
+impl Joining {
     /// Waits until this block member's cluster has been replaced, and discards its metadata. Returns why the node must restart.
-    pub(crate) async fn discard_when_replaced(&self) -> String {
-        let Some(member) = self
-            .inner
-            .plan
-            .member
-            .as_ref()
-            .filter(|it| it.is_blocks_only)
-        else {
+    pub(crate) async fn discard_when_replaced(
+        &self,
+        plan: &ClusterPlan,
+        tenure: &TenureCell,
+    ) -> String {
+        let Some(member) = plan.member.as_ref().filter(|it| it.is_blocks_only) else {
             return std::future::pending().await;
         };
-        while self.inner.tenures.cell().is_held() || !self.inner.joining.is_cluster_replaced().await
-        {
+        while tenure.is_held() || !self.is_cluster_replaced().await {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
         match discard(&consensus_folder(&member.data)) {
@@ -35,9 +32,7 @@ impl ClusterHandle {
             Err(error) => format!("the seeds are in a new cluster, but node.data cannot be emptied: {error}"),
         }
     }
-}
 
-impl Joining {
     /// Whether some seed is in another cluster than this block member, and none is in the same.
     async fn is_cluster_replaced(&self) -> bool {
         let view = self.local.consensus.view();

@@ -27,20 +27,9 @@ impl ClusterTooOld {
     pub const fn code(&self) -> &'static str {
         "cluster_too_old"
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        "upgrade all members to 0.3.0 first, one by one, and forget those that are gone; or stop them all, and start them all on this release"
-    }
 }
 
 impl LocalNode {
-    /// Whether the cluster has reached the version from which this node serves.
-    pub(crate) const fn may_serve(&self, view: &View) -> bool {
-        view.version() >= self.versions.min
-    }
-
     /// The phase of a node that is registered in a cluster in which it may not serve yet.
     pub(super) fn phase_before_raise(&self, view: &View) -> Phase {
         let version = view.version();

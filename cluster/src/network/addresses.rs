@@ -13,7 +13,8 @@ use parking_lot::RwLock;
 use ultrakv_cluster_transport::AddressBook;
 use ultrakv_wire::{BootId, NodeId};
 
-use super::whereabouts::Whereabouts;
+/// The addresses at which the leader is connected to members.
+pub(crate) type Whereabouts = BTreeMap<NodeId, SocketAddr>;
 
 /// The timeout for resolving one host name.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -235,7 +235,7 @@ async fn client_gets_no_more_by_using_several_members() {
         let mut granted = 0;
         for round in 0..200 {
             let member = &cluster.members[round % 2].cluster;
-            let allowance = member.count_request(&client(number), rate).await;
+            let allowance = member.rates().count(&client(number), rate).await;
             granted += u32::from(allowance.is_granted);
         }
         // On a very busy machine, tokens can expire after ten seconds in a local bucket.
@@ -253,12 +253,22 @@ async fn usage_at_one_member_is_visible_at_the_other() {
     // Some clients' meters are on one member, and some on the other.
     for number in 0..8 {
         let [one, other] = [0, 1].map(|index| &cluster.members[index].cluster);
-        assert!(one.count_used(&client(number), rate, 0).await.is_granted);
-        assert!(one.count_used(&client(number), rate, 39).await.is_granted);
-        let spent = other.count_used(&client(number), rate, 50).await;
+        assert!(
+            one.rates()
+                .charge(&client(number), rate, 0)
+                .await
+                .is_granted
+        );
+        assert!(
+            one.rates()
+                .charge(&client(number), rate, 39)
+                .await
+                .is_granted
+        );
+        let spent = other.rates().charge(&client(number), rate, 50).await;
         assert!(!spent.is_granted, "client {number}: {spent:?}");
         assert!(spent.wait_ms > 86_400_000, "what was too much is owed");
-        let seen = other.count_used(&client(number), rate, 0).await;
+        let seen = other.rates().charge(&client(number), rate, 0).await;
         assert!(!seen.is_granted, "client {number}: {seen:?}");
     }
 }

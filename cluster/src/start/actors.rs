@@ -6,14 +6,15 @@ use ultrakv_actors::{ChildSpec, Node};
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_cluster_transport::mesh::Mesh;
 
-use super::plan::ClusterPlan;
-use super::{monitor, rebalancing};
+use super::rebalancing;
+use crate::admin::monitor;
 use crate::block::{BlockMover, BlockParts};
-use crate::deletion::replay;
 use crate::membership::proposals::SlotProposals;
-use crate::membership::worker::worker;
 use crate::membership::{self, ReconcilerParts};
+use crate::plan::ClusterPlan;
 use crate::prompts;
+use crate::stores::replay;
+use ultrakv_actors::supervise::worker;
 
 pub(super) fn branch(
     plan: &ClusterPlan,

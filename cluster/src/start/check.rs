@@ -14,8 +14,8 @@ use ultrakv_actors::clock::Clock;
 use ultrakv_cluster_transport::TransportError;
 use ultrakv_cluster_transport::tls::{Credentials, Identity};
 
-use crate::start::plan::{ClusterPlan, MemberPlan};
-use crate::start::{ClusterStartError, log_folder};
+use crate::plan::{ClusterPlan, MemberPlan, consensus_folder};
+use crate::start::ClusterStartError;
 use crate::storage::Folders;
 
 impl ClusterPlan {
@@ -63,9 +63,10 @@ fn folder(data: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(data)?;
     rustix::fs::access(data, Access::WRITE_OK | Access::EXEC_OK)?;
     make_private(data)?;
-    make_private(&super::consensus_folder(data))?;
+    make_private(&consensus_folder(data))?;
     // The library that keeps the log locks this file while a node runs.
-    match File::open(log_folder(data).join("db")) {
+    let log = ultrakv_cluster_raft::log_folder(&consensus_folder(data));
+    match File::open(log.join("db")) {
         Ok(file) => Ok(rustix::fs::flock(
             &file,
             FlockOperation::NonBlockingLockExclusive,

@@ -9,9 +9,9 @@ use ultrakv_cluster_protocol::metadata::{Command, JobId};
 use ultrakv_cluster_protocol::rebalance::{Rebalancer, RebalancerContext, RebalancerRules, Upkeep};
 use ultrakv_cluster_raft::Consensus;
 
-use crate::membership::worker::{Failed, worker};
 use crate::membership::{Joining, ReconcilerParts};
-use crate::start::plan::ClusterPlan;
+use crate::plan::ClusterPlan;
+use ultrakv_actors::supervise::{Failed, worker};
 
 /// The longest interval between the rebalancer's planning passes.
 const PASS_INTERVAL: Duration = Duration::from_millis(250);

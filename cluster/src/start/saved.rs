@@ -5,11 +5,11 @@ use std::path::Path;
 use ultrakv_actors::Node;
 use ultrakv_cluster_raft::Consensus;
 
-use super::plan::ClusterPlan;
 use super::{ClusterStartError, NodeNetwork};
 use crate::entry::EntryLog;
-use crate::membership::{FoundDisk, FoundMemory};
+use crate::plan::ClusterPlan;
 use crate::storage::{self, Folders};
+use crate::stores::{FoundDisk, FoundMemory};
 
 pub(super) fn find_saved(
     plan: &ClusterPlan,

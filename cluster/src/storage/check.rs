@@ -10,10 +10,10 @@ use ultrakv_cluster_raft::Consensus;
 use ultrakv_wire::NodeId;
 
 use super::{Folders, StorageError, read_image, unexpired};
-use crate::ClusterPlan;
 use crate::entry::EntryLog;
-use crate::membership::{saved_groups, saved_tags};
-use crate::network::dispatch::Transports;
+use crate::network::transports::Transports;
+use crate::plan::ClusterPlan;
+use crate::stores::{saved_groups, saved_tags};
 
 /// How long a member with a damaged log waits for the others to connect.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(30);

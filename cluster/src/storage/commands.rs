@@ -14,9 +14,9 @@ use ultrakv_wire::NodeId;
 
 use super::check::holds;
 use super::{Folders, StorageError, read_log, unexpired};
-use crate::ClusterPlan;
 use crate::entry::EntryLog;
-use crate::start::consensus_folder;
+use crate::plan::ClusterPlan;
+use crate::plan::consensus_folder;
 
 /// The result of [`salvage`], which rewrites a damaged entry log.
 #[derive(Clone, Debug, Serialize)]

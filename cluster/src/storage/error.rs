@@ -2,8 +2,6 @@
 
 use std::io;
 
-use crate::ClusterStartError;
-
 /// Why a start is refused, or a command on a node's folders failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
@@ -43,15 +41,6 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// Returns the storage error that caused a start to be refused, if any.
-    #[must_use]
-    pub fn of(error: &ClusterStartError) -> Option<&Self> {
-        match error {
-            ClusterStartError::Data { source, .. } => source.get_ref()?.downcast_ref(),
-            _ => None,
-        }
-    }
-
     /// Returns a stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
@@ -64,32 +53,6 @@ impl StorageError {
             Self::NoMetadata => "entry_log_no_metadata",
             Self::NoSecrets => "entry_log_no_secrets",
             Self::Unused { .. } => "entry_log_unused",
-        }
-    }
-
-    /// Returns advice on how to resolve the error. Where other settings may open the entries, it does not offer to discard them.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Io(_) => {
-                "stop the node that uses these folders, use its settings, and check the permissions and the device"
-            }
-            Self::Damaged => {
-                "in a cluster, start the other members first; otherwise run `ultrakv storage salvage` with this node's settings"
-            }
-            Self::Missing | Self::NoMetadata => {
-                "mount the volume, or give --data and persistence.path as before; docs/operations.md covers a folder that is lost"
-            }
-            Self::Disabled => "leave out --ephemeral",
-            Self::OtherNode(_) => {
-                "give --data, --certs and persistence.path as before; to move entries to another node, use `ultrakv backup`"
-            }
-            Self::NoSecrets => {
-                "put a copy of that file back, or run `ultrakv storage discard` with this node's settings and restore a backup"
-            }
-            Self::Unused { .. } => {
-                "start with the earlier settings; docs/persistence.md covers regrouping a service"
-            }
         }
     }
 }

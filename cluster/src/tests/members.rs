@@ -1,5 +1,6 @@
 //! Tests with several whole members in one process, on real transports and Raft logs, for behaviour that spans their handles.
 
+use crate::storage::Folders;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ use ultrakv_cluster_transport::tls::{Authority, ClusterName, Credentials, Subjec
 use ultrakv_wire::NodeId;
 
 use crate::handle::ClusterHandle;
-use crate::membership::Origin;
-use crate::start::plan::{ClusterPlan, MemberPlan, VERSIONS};
+use crate::plan::Origin;
+use crate::plan::{ClusterPlan, MemberPlan, VERSIONS};
 
 /// Raft timing for tests that share two cores with others, so that no member is declared down for being slow.
 const LENIENT_TIMING: RaftTiming = RaftTiming {
@@ -31,7 +32,12 @@ pub(crate) struct Member {
 
 impl Member {
     pub(super) fn address(&self) -> String {
-        self.cluster.lanes().unwrap().0.to_string()
+        self.cluster
+            .peers()
+            .transport_addresses()
+            .unwrap()
+            .0
+            .to_string()
     }
 }
 
@@ -96,7 +102,9 @@ impl Members {
     async fn begin(&self, number: usize, data: &str, origin: Origin) -> Member {
         let member = plan(&self.home(number), data, origin);
         let (node, plan) = Self::start_node(number, member).await;
-        let cluster = ClusterHandle::start(plan, &node).await.unwrap();
+        let cluster = ClusterHandle::start(plan, Folders::default(), &node)
+            .await
+            .unwrap();
         Member { node, cluster }
     }
 
@@ -125,15 +133,25 @@ impl Members {
     pub(crate) async fn settled(&self) {
         let count = self.members.len();
         let is_settled = |member: &Member| {
-            let status = member.cluster.status();
+            let status = member.cluster.admin().status();
             let is_whole = status.members.len() == count && status.slots_unsettled == 0;
             let has_part = |node: &crate::admin::operate::NodeLayout| {
                 node.owned > 0 && node.owned == node.quota
             };
             is_whole
-                && member.cluster.jobs().iter().all(|job| job.state.is_over())
-                && member.cluster.layout().nodes.iter().all(has_part)
-                && member.cluster.readiness().iter().all(|check| check.ok)
+                && member
+                    .cluster
+                    .admin()
+                    .jobs()
+                    .iter()
+                    .all(|job| job.state.is_over())
+                && member.cluster.admin().layout().nodes.iter().all(has_part)
+                && member
+                    .cluster
+                    .admin()
+                    .readiness()
+                    .iter()
+                    .all(|check| check.ok)
         };
         until("the cluster settles", || {
             self.members.iter().all(is_settled)
@@ -155,7 +173,7 @@ async fn a_founder_takes_all_slots_when_an_initial_member_never_joins() {
     let founder = cluster.begin(0, "data", origin).await;
     cluster.members.push(founder);
     cluster.settled().await;
-    let owned = cluster.members[0].cluster.layout().nodes[0].owned;
+    let owned = cluster.members[0].cluster.admin().layout().nodes[0].owned;
     assert_eq!(owned, u32::from(ultrakv_cache::SLOT_COUNT));
 }
 

@@ -13,8 +13,8 @@ use ultrakv_actors::{MainFolder, Node};
 use ultrakv_cluster_protocol::metadata::{COMMANDS_VERSION, MemberState, VersionRange};
 
 use super::members::{Member, Members, plan, until};
-use crate::membership::Origin;
-use crate::start::plan::{ClusterPlan, MemberPlan, VERSIONS};
+use crate::plan::Origin;
+use crate::plan::{ClusterPlan, MemberPlan, VERSIONS};
 use crate::storage::Folders;
 use crate::{
     ClusterHandle, ClusterStartError, ClusterTooOld, EntryAck, EntryOptions, OperateError,
@@ -37,7 +37,7 @@ const fn only(version: u16) -> VersionRange {
 }
 
 fn version(member: &Member) -> u16 {
-    member.cluster.inner.local.consensus.view().version()
+    member.cluster.admin().local.consensus.view().version()
 }
 
 fn copy_folder(from: &Path, to: &Path) {
@@ -119,7 +119,7 @@ impl Members {
         cluster.add(versions).await;
         cluster.add(versions).await;
         let has_all_voters = |member: &Member| {
-            let raft = member.cluster.status().raft;
+            let raft = member.cluster.admin().status().raft;
             raft.voters.len() == 3 && !raft.is_joint
         };
         until("all vote", || cluster.members.iter().all(has_all_voters)).await;
@@ -129,7 +129,7 @@ impl Members {
         let members = std::mem::take(&mut cluster.members);
         let ports = members
             .iter()
-            .map(|it| it.cluster.lanes().unwrap().0.port());
+            .map(|it| it.cluster.peers().transport_addresses().unwrap().0.port());
         let ports = ports.collect();
         join_all(members.iter().map(|it| it.cluster.shut_down(deadline))).await;
         for (number, member) in members.iter().enumerate() {
@@ -143,8 +143,8 @@ impl Members {
 
     async fn write_entry(&self) {
         let first = &self.members[0].cluster;
-        let domain = first.domain("a", None).unwrap();
-        let entries = first.entries(EntryAck::Disk);
+        let domain = first.services().domain("a", None).unwrap();
+        let entries = first.entries().with_ack(EntryAck::Disk);
         let value = Bytes::from_static(b"value");
         let options = EntryOptions::kept(None);
         let put = entries.put(&domain, b"key", value, options, self.deadline());
@@ -153,8 +153,11 @@ impl Members {
 
     async fn assert_entry(&self) {
         for Member { cluster, .. } in &self.members {
-            let domain = cluster.domain("a", None).unwrap();
-            let found = cluster.entry_get(&domain, b"key", self.deadline()).await;
+            let domain = cluster.services().domain("a", None).unwrap();
+            let found = cluster
+                .entries()
+                .get(&domain, b"key", self.deadline())
+                .await;
             assert_eq!(found.unwrap().unwrap().value, &b"value"[..]);
         }
     }
@@ -200,7 +203,7 @@ async fn nothing_is_served_until_a_member_that_blocks_the_raise_is_removed() {
     let first = &cluster.members[0].cluster;
     let third = ultrakv_wire::NodeId::from_u128(3);
     let awaits_third = |member: &Member| {
-        let status = member.cluster.status();
+        let status = member.cluster.admin().status();
         let is_down = |it: &crate::Member| it.node_id == third && it.state == MemberState::Down;
         status.members.iter().any(is_down)
             && status.phase_reason.contains(&format!("waits for {third}:"))
@@ -208,12 +211,23 @@ async fn nothing_is_served_until_a_member_that_blocks_the_raise_is_removed() {
     until("it waits", || cluster.members.iter().all(awaits_third)).await;
     for member in &cluster.members {
         assert_eq!(version(member), RELEASE_0_1_0.max);
-        assert!(member.cluster.domain("a", None).unwrap_err().is_early);
-        assert!(!member.cluster.is_up());
-        assert_eq!(member.cluster.status().slots_owned, 0);
+        assert!(
+            member
+                .cluster
+                .services()
+                .domain("a", None)
+                .unwrap_err()
+                .is_early
+        );
+        assert!(!member.cluster.admin().local.is_up());
+        assert_eq!(member.cluster.admin().status().slots_owned, 0);
     }
 
-    first.remove_dead(third, cluster.deadline()).await.unwrap();
+    first
+        .admin()
+        .remove_dead(third, cluster.deadline())
+        .await
+        .unwrap();
     cluster.until_raised().await;
     cluster.assert_entry().await;
     cluster.write_entry().await;
@@ -226,7 +240,7 @@ async fn a_node_that_finds_a_running_member_of_an_earlier_release_does_not_start
     let origin = Origin::Join(vec![cluster.members[0].address()]);
     let member = cluster.first_plan(1, origin, VERSIONS);
     let (node, plan, folders) = Members::start_logged_node(1, member).await;
-    let error = ClusterHandle::start_in(plan, folders, &node).await;
+    let error = ClusterHandle::start(plan, folders, &node).await;
     let error = error.unwrap_err();
     assert_eq!(error.code(), "cluster_too_old");
     assert_matches!(
@@ -245,15 +259,15 @@ async fn a_leader_that_cannot_reach_a_nodes_version_does_not_admit_it() {
     let later = only(COMMANDS_VERSION + 1);
     let member = cluster.first_plan(1, Origin::Wait, later);
     let (node, plan, folders) = Members::start_logged_node(1, member).await;
-    let joiner = ClusterHandle::start_in(plan, folders, &node).await.unwrap();
+    let joiner = ClusterHandle::start(plan, folders, &node).await.unwrap();
 
     let seeds = [cluster.members[0].address()];
-    let joined = joiner.join(&seeds, cluster.deadline()).await;
+    let joined = joiner.admin().join(&seeds, cluster.deadline()).await;
     let expected = ClusterTooOld {
         version: COMMANDS_VERSION,
         needed: later.min,
     };
     assert_eq!(joined, Err(OperateError::TooOld(expected)));
     assert_eq!(joiner.refused().await, expected);
-    assert_eq!(cluster.members[0].cluster.status().members.len(), 1);
+    assert_eq!(cluster.members[0].cluster.admin().status().members.len(), 1);
 }

@@ -41,15 +41,6 @@ impl TransportError {
             Self::Settings { .. } => "lane_settings",
         }
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Bind { .. } => "choose another cluster port, or stop the process that holds it",
-            Self::Settings { .. } => "report it with the version of this build",
-        }
-    }
 }
 
 /// Which side dialled a connection.

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use ultrakv_actors::BootId;
+use ultrakv_base::errors;
 use ultrakv_wire::frame::{Kind, WireError};
 
 use crate::peer::{PeerMessage, Refused};
@@ -43,7 +44,7 @@ pub(super) fn refused(code: &str, message: impl Into<String>, hint: &str) -> Ref
 
 /// The refusal for an invalid or unexpected frame.
 pub(super) fn refused_frame(error: &WireError) -> Refused {
-    refused(error.code(), error.to_string(), error.hint())
+    refused(error.code(), error.to_string(), errors::hint(error.code()))
 }
 
 /// Encodes a refusal as a message. Encoding three strings cannot fail, and the receiver would reject the empty fallback header.

@@ -93,15 +93,6 @@ impl ReportError {
             Self::Lost => "report_lost",
         }
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(self) -> &'static str {
-        match self {
-            Self::Absent => "check that the node is running and its cluster port is reachable",
-            Self::Deadline | Self::Lost => "try again after a moment",
-        }
-    }
 }
 
 /// A node's mesh, through which actors call actors on other nodes. Clones share one mesh.

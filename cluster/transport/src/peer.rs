@@ -187,19 +187,6 @@ impl PeerError {
             Self::Protocol { .. } => "peer_protocol",
         }
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Unreachable { .. } | Self::Lost { .. } => {
-                "check that the node is running and its cluster port is reachable from here"
-            }
-            Self::Busy { .. } | Self::Deadline { .. } => "try again after a moment",
-            Self::Refused { .. } => "follow the hint in the peer's refusal",
-            Self::Protocol { .. } => "compare the versions of both nodes",
-        }
-    }
 }
 
 /// The header of a response of kind [`Kind::Refusal`].

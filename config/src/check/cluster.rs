@@ -103,7 +103,7 @@ fn check_member(loaded: &Loaded, problems: &mut Vec<Problem>) {
         let hint = "use an address that peers can connect to, such as `10.0.0.7:7802`; the node also uses the two ports below it and the one above";
         refuse(loaded, problems, ["cluster.address"; 2], reason, hint);
     }
-    if settings.hardware().rdma && settings.cluster.bulk_plain {
+    if settings.hardware.rdma && settings.cluster.bulk_plain {
         let reason = "cannot be used with cluster.bulk_plain: access to a node's memory is granted only over mutual TLS";
         let hint = "remove cluster.bulk_plain; blocks that travel by RDMA cost no encryption";
         refuse(
@@ -119,7 +119,7 @@ fn check_member(loaded: &Loaded, problems: &mut Vec<Problem>) {
         ("service_doors.open", settings.service_doors.open),
     ];
     for (key, is_set) in of_full_members {
-        if is_set && settings.membership().blocks_only {
+        if is_set && settings.cluster.blocks_only {
             let reason = format!(
                 "cannot be used with {key}, which needs a member that votes and holds entries"
             );

@@ -31,12 +31,12 @@ pub(super) fn check(loaded: &Loaded, problems: &mut Vec<Problem>) {
         let (reason, hint) = unknown(loaded, name);
         refuse("model.servers", reason, &hint);
     }
-    let trace_target = loaded.settings.insight().trace_target.as_ref();
+    let trace_target = loaded.settings.insight.trace_target.as_ref();
     if let Some(name) = trace_target.filter(|name| !targets.contains_key(*name)) {
         let (reason, hint) = unknown(loaded, name);
         refuse("log.trace_target", reason, &hint);
     }
-    let embedding = loaded.settings.embedding();
+    let embedding = &loaded.settings.embedding;
     if embedding.name.is_some() && (model.servers.is_empty() || embedding.folder.is_some()) {
         let reason = "needs model.servers, and conflicts with model.embedding_folder";
         let hint = "list the model's server in model.servers, or set only model.embedding_folder";

@@ -47,13 +47,13 @@ const SWITCHES: &[Switch] = &[
     },
     Switch {
         keys: &["cluster.rdma_*"],
-        is_on: |it| it.settings.hardware().rdma,
+        is_on: |it| it.settings.hardware.rdma,
         message: "has no effect: RDMA is off",
         hint: "set cluster.rdma=true, or remove this setting",
     },
     Switch {
         keys: &["persistence.path"],
-        is_on: |it| !it.settings.lifecycle().ephemeral,
+        is_on: |it| !it.settings.lifecycle.ephemeral,
         message: "has no effect: the node keeps nothing",
         hint: "leave out --ephemeral, or remove this setting",
     },
@@ -127,7 +127,7 @@ const SWITCHES: &[Switch] = &[
             "model.embedding_*",
         ],
         // Block members cannot run the services, and often share their settings with members that do.
-        is_on: |it| it.settings.service_doors.open || it.settings.membership().blocks_only,
+        is_on: |it| it.settings.service_doors.open || it.settings.cluster.blocks_only,
         message: "has no effect: the business services are off",
         hint: "start with --services (service_doors.open=true), or remove this setting",
     },
@@ -337,11 +337,11 @@ fn matches(pattern: &str, path: &str) -> bool {
 
 fn may_call(settings: &Settings, target: &str) -> bool {
     // The services' profiles and workflows may name any target.
-    let is_for_services = settings.service_doors.open || settings.membership().blocks_only;
+    let is_for_services = settings.service_doors.open || settings.cluster.blocks_only;
     let mut servers = settings.model.servers.iter();
     is_for_services
         || servers.any(|it| it.trim_start_matches(PREFILL_PREFIX) == target)
-        || settings.insight().trace_target.as_deref() == Some(target)
+        || settings.insight.trace_target.as_deref() == Some(target)
 }
 
 /// Whether the condition holds for the node's own storage, or for a service's.

@@ -67,13 +67,13 @@ pub(super) const KEYS: &[Key] = &[
     setting!(
         "cluster.blocks_only",
         Kind::Flag,
-        extension.membership.blocks_only,
+        cluster.blocks_only,
         "Hold only blocks: the member never votes or holds entries, and is removed after five minutes down."
     ),
     setting!(
         "cluster.shrink_on_stop",
         Kind::Flag,
-        extension.membership.shrink_on_stop,
+        cluster.shrink_on_stop,
         "Members that stop pass on the votes and slots that the others would miss, even if only one stays. Equal on all nodes."
     ),
     setting!(
@@ -109,25 +109,25 @@ pub(super) const KEYS: &[Key] = &[
     setting!(
         "cluster.rdma",
         Kind::Flag,
-        extension.hardware.rdma,
+        hardware.rdma,
         "Read blocks from other nodes by RDMA, without encryption; for isolated networks only. TCP is used where that fails."
     ),
     setting!(
         "cluster.rdma_devices",
         Kind::Names,
-        extension.hardware.rdma_devices,
+        hardware.rdma_devices,
         "RDMA devices to use, such as mlx5_0. Default: all with an active port."
     ),
     setting!(
         "cluster.rdma_gid_index",
         Kind::Count { min: 0, max: 255 },
-        extension.hardware.rdma_gid_index,
+        hardware.rdma_gid_index,
         "Index of the source address in each port's GID table. Default: that of a routable RoCE v2 address."
     ),
     setting!(
         "cluster.rdma_traffic_class",
         Kind::Count { min: 0, max: 255 },
-        extension.hardware.rdma_traffic_class,
+        hardware.rdma_traffic_class,
         "Traffic class of RoCE packets: DSCP times four, plus ECN."
     ),
     Key {
@@ -139,11 +139,11 @@ pub(super) const KEYS: &[Key] = &[
         doc: "Limit on what this node reads by RDMA, to leave bandwidth to the engines. Default: none.",
         meaning: Meaning::Setting {
             get: |settings| {
-                let limit = settings.hardware().rdma_bytes_per_second;
+                let limit = settings.hardware.rdma_bytes_per_second;
                 limit.map_or(Value::Absent, Value::Bytes)
             },
             set: |settings, value| {
-                settings.extension_mut().hardware.rdma_bytes_per_second =
+                settings.hardware.rdma_bytes_per_second =
                     Option::<ByteCount>::from_value(value)?.map(|bytes| bytes.0);
                 Some(())
             },
@@ -180,7 +180,7 @@ pub(super) const KEYS: &[Key] = &[
             min_ms: 1_000,
             max_ms: 365 * 24 * 3_600_000,
         },
-        persistence.forget_members_after,
+        cluster.forget_after,
         "How long a member may be down before it is removed, unless its disk may have the only copy of an entry."
     ),
     bytes!(

@@ -34,21 +34,6 @@ pub(super) const COMPRESSION_RATIO: Kind = Kind::Ratio {
 
 /// Defines a setting whose conversion follows from the type of its field.
 macro_rules! setting {
-    ($path:literal, $kind:expr, extension.$($field:ident).+, $doc:literal) => {
-        Key {
-            path: $path,
-            kind: $kind,
-            doc: $doc,
-            meaning: Meaning::Setting {
-                get: |settings| Plain::to_value(&settings.extension().$($field).+),
-                set: |settings, value| {
-                    settings.extension_mut().$($field).+ = Plain::from_value(value)?;
-                    Some(())
-                },
-            },
-            secret: false,
-        }
-    };
     ($path:literal, $kind:expr, $($field:ident).+, $doc:literal) => {
         Key {
             path: $path,
@@ -121,14 +106,14 @@ pub(super) const KEYS: &[Key] = &[
     setting!(
         "node.dedicated",
         Kind::Flag,
-        extension.hardware.dedicated,
+        hardware.dedicated,
         "The node has its container's or machine's memory to itself, so cache.bytes_max defaults to all that fits, \
          unless the node loads a model's folder."
     ),
     setting!(
         "node.numa",
         Kind::Flag,
-        extension.hardware.numa,
+        hardware.numa,
         "Run on the cores, and so use the memory, that are nearest to the node's GPUs, or else to its RDMA devices."
     ),
     setting!(
@@ -140,7 +125,7 @@ pub(super) const KEYS: &[Key] = &[
     setting!(
         "node.ephemeral",
         Kind::Flag,
-        extension.lifecycle.ephemeral,
+        lifecycle.ephemeral,
         "Keep nothing: every start is empty. A member still needs node.data for its votes."
     ),
     setting!(
@@ -254,7 +239,7 @@ pub(super) const KEYS: &[Key] = &[
     setting!(
         "cache.ecc",
         Kind::Flag,
-        extension.hardware.ecc,
+        hardware.ecc,
         "Whether the memory corrects errors; by default, as the kernel shows. If not, each block is hashed in full before a GPU uses it."
     ),
     replaced_by_ecc("cache.verify_in_background"),
@@ -296,7 +281,7 @@ pub(super) const KEYS: &[Key] = &[
     setting!(
         "cache.retention_is_hint",
         Kind::Flag,
-        extension.prompts.retention_is_hint,
+        cache.retention_is_hint,
         "A duration in `prompt_cache_retention` guarantees nothing; only marks keep a prompt."
     ),
     Key {
@@ -315,25 +300,25 @@ pub(super) const KEYS: &[Key] = &[
             min_ms: 3_600 * 1_000,
             max_ms: 3_650 * 24 * 3_600 * 1_000,
         },
-        extension.lifecycle.work_retention,
+        lifecycle.work_retention,
         "How long the services keep new work after its last change. Without it, work stays until it is deleted."
     ),
     setting!(
         "cache.explain_misses",
         Kind::Flag,
-        extension.insight.explain_misses,
+        insight.explain_misses,
         "Find the reason for each missed token, and the hit rate at other capacities."
     ),
     setting!(
         "cache.memory_path",
         Kind::Path,
-        extension.lifecycle.memory_path,
+        lifecycle.memory_path,
         "Folder on tmpfs or hugetlbfs, one for each node. It holds the blocks in memory, which then outlast a clean restart."
     ),
     setting!(
         "cache.remote_read_ahead",
         Kind::Flag,
-        persistence.remote_read_ahead,
+        cache.remote_read_ahead,
         "Read ahead from other nodes too, and not only from disk."
     ),
     setting!(
@@ -430,19 +415,19 @@ pub(super) const KEYS: &[Key] = &[
     setting!(
         "model.upgrade_salts",
         Kind::Flag,
-        extension.prompts.upgrade_salts,
+        model.upgrade_salts,
         "Charge and clear the servers' blocks also for services that an earlier release created; their prompts miss once."
     ),
     setting!(
         "model.embedding_folder",
         Kind::Path,
-        extension.embedding.folder,
+        embedding.folder,
         "BERT sentence model for the Detector's semantic route: a directory, or org/name on the hub."
     ),
     setting!(
         "model.embedding_name",
         Kind::Text,
-        extension.embedding.name,
+        embedding.name,
         "An embedding model of model.servers, to use instead of model.embedding_folder."
     ),
     setting!(
@@ -648,7 +633,7 @@ pub(super) const KEYS: &[Key] = &[
     setting!(
         "log.trace_target",
         Kind::Text,
-        extension.insight.trace_target,
+        insight.trace_target,
         "An outbound target that receives the spans of sampled traces, by OTLP over HTTP."
     ),
 ];

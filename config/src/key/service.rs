@@ -4,7 +4,7 @@ use super::native::{
     BYTES_MAX, COMPRESSION_RATIO, PREFETCH_BLOCKS, QUANTIZATION_BITS, STRATEGIES, TIME, count,
 };
 use crate::plain::{ByteCount, Plain};
-use crate::settings::{ServicePrompts, ServiceSettings, millionths, share};
+use crate::settings::{ServiceSettings, millionths, share};
 use crate::value::{Kind, Value};
 
 /// A per-service configuration key.
@@ -16,9 +16,9 @@ pub(crate) struct ServiceKey {
     /// A one-sentence description of the per-service key, for the operator.
     pub(crate) doc: &'static str,
     /// Reads the setting.
-    pub(crate) get: fn(&ServiceSettings, &ServicePrompts) -> Value,
+    pub(crate) get: fn(&ServiceSettings) -> Value,
     /// Writes the setting; returns `None` if the value has the wrong type.
-    pub(crate) set: fn(&mut ServiceSettings, &mut ServicePrompts, &Value) -> Option<()>,
+    pub(crate) set: fn(&mut ServiceSettings, &Value) -> Option<()>,
 }
 
 /// Accepted priority names, most urgent first.
@@ -31,8 +31,8 @@ macro_rules! setting {
             name: $name,
             kind: $kind,
             doc: $doc,
-            get: |service, _| Plain::to_value(&service.$($field).+),
-            set: |service, _, value| {
+            get: |service| Plain::to_value(&service.$($field).+),
+            set: |service, value| {
                 service.$($field).+ = Plain::from_value(value)?;
                 Some(())
             },
@@ -57,8 +57,8 @@ const KEYS: &[ServiceKey] = &[
         name: "error_max",
         kind: Kind::Ratio { min: 0.0, max: 1.0 },
         doc: "Accepted relative error of the attention output when quantizing. Default: 0.02; 0 is lossless.",
-        get: |service, _| service.options.error_ppm.map(share).to_value(),
-        set: |service, _, value| {
+        get: |service| service.options.error_ppm.map(share).to_value(),
+        set: |service, value| {
             service.options.error_ppm = Option::from_value(value)?.map(millionths);
             Some(())
         },
@@ -85,8 +85,8 @@ const KEYS: &[ServiceKey] = &[
         name: "compression_ratio",
         kind: COMPRESSION_RATIO,
         doc: "Overrides cache.compression_ratio and cache.quantization_bits.",
-        get: |service, _| service.options.ratio_ppm.map(share).to_value(),
-        set: |service, _, value| {
+        get: |service| service.options.ratio_ppm.map(share).to_value(),
+        set: |service, value| {
             service.options.ratio_ppm = Option::from_value(value)?.map(millionths);
             Some(())
         },
@@ -131,8 +131,8 @@ const KEYS: &[ServiceKey] = &[
             max: BYTES_MAX,
         },
         doc: "Cluster-wide quota for blocks and entries; `ultrakv quota` overrides it.",
-        get: |service, _| service.bytes_max.map_or(Value::Absent, Value::Bytes),
-        set: |service, _, value| {
+        get: |service| service.bytes_max.map_or(Value::Absent, Value::Bytes),
+        set: |service, value| {
             service.bytes_max = Some(ByteCount::from_value(value)?.0);
             Some(())
         },
@@ -194,16 +194,12 @@ const KEYS: &[ServiceKey] = &[
         resp_values,
         "What Redis clients store: entries that are never evicted (default), entries under the eviction policy allkeys-lru or volatile-lru, or blocks for LMCache."
     ),
-    ServiceKey {
-        name: "retention_is_hint",
-        kind: Kind::Flag,
-        doc: "Overrides cache.retention_is_hint.",
-        get: |_, prompts| prompts.retention_is_hint.to_value(),
-        set: |_, prompts, value| {
-            prompts.retention_is_hint = Plain::from_value(value)?;
-            Some(())
-        },
-    },
+    setting!(
+        "retention_is_hint",
+        Kind::Flag,
+        retention_is_hint,
+        "Overrides cache.retention_is_hint."
+    ),
 ];
 
 /// Returns every per-service key.

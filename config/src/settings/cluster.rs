@@ -49,6 +49,12 @@ pub struct ClusterSettings {
     pub move_bytes_per_second: u64,
     /// Memory limit of the block directory; must be equal on all members.
     pub directory_bytes_max: u64,
+    /// How long a member may be down before it is removed.
+    pub forget_after: Duration,
+    /// Whether the member holds only blocks, and has no vote and no entries.
+    pub blocks_only: bool,
+    /// Whether a member that stops passes on the votes and slots that the others would miss.
+    pub shrink_on_stop: bool,
 }
 
 impl ClusterSettings {
@@ -81,6 +87,9 @@ impl Default for ClusterSettings {
             repair_delay: Duration::from_secs(30),
             move_bytes_per_second: 64 << 20,
             directory_bytes_max: 256 << 20,
+            forget_after: Duration::from_hours(24),
+            blocks_only: false,
+            shrink_on_stop: false,
         }
     }
 }

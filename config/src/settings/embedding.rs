@@ -2,8 +2,6 @@
 
 use std::path::PathBuf;
 
-use super::Settings;
-
 /// The source of sentence embeddings. At most one field is set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EmbeddingSettings {
@@ -11,12 +9,4 @@ pub struct EmbeddingSettings {
     pub folder: Option<PathBuf>,
     /// The name of a model on the model servers.
     pub name: Option<String>,
-}
-
-impl Settings {
-    /// The source of sentence embeddings.
-    #[must_use]
-    pub const fn embedding(&self) -> &EmbeddingSettings {
-        &self.extension().embedding
-    }
 }

@@ -3,8 +3,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::Settings;
-
 /// Where the kernel's EDAC drivers list the memory controllers, each with a folder for each module or rank.
 const CONTROLLERS: &str = "/sys/devices/system/edac/mc";
 
@@ -64,14 +62,6 @@ fn shows_ecc(controllers: &Path) -> bool {
 fn children(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = fs::read_dir(folder).into_iter().flatten();
     entries.flatten().map(|entry| entry.path())
-}
-
-impl Settings {
-    /// The use of RDMA devices, NUMA nodes and GPUs.
-    #[must_use]
-    pub const fn hardware(&self) -> &HardwareSettings {
-        &self.extension().hardware
-    }
 }
 
 #[cfg(test)]

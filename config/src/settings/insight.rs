@@ -1,7 +1,5 @@
 //! The settings of what a node reports about requests: the reasons of misses, and traces.
 
-use super::Settings;
-
 /// What a node reports about requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InsightSettings {
@@ -17,13 +15,5 @@ impl Default for InsightSettings {
             explain_misses: true,
             trace_target: None,
         }
-    }
-}
-
-impl Settings {
-    /// What the node reports about requests.
-    #[must_use]
-    pub const fn insight(&self) -> &InsightSettings {
-        &self.extension().insight
     }
 }

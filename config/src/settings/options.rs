@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ServicePrompts, ServiceSettings, Strategy};
+use super::{ServiceSettings, Strategy};
 use crate::key;
 use crate::problem::{Origin, Problem};
 
@@ -48,7 +48,7 @@ impl StrategyOptions {
                 reason: refusal.reason,
                 hint: refusal.hint,
             })?;
-            (key.set)(&mut service, &mut ServicePrompts::default(), &value);
+            (key.set)(&mut service, &value);
         }
         Ok(service.options)
     }

@@ -1,10 +1,9 @@
-//! The settings of the disk tier.
+//! The settings of the disk tier, and of what else outlasts a restart.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use super::Settings;
-use super::extension::Extension;
 
 /// The disk tier.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,11 +20,6 @@ pub struct PersistenceSettings {
     pub drain: bool,
     /// The disk tier's configured size limit, if any.
     pub bytes_max: Option<u64>,
-    /// The released place of [`Settings::forget_members_after`].
-    pub forget_members_after: Duration,
-    /// The released place of [`Settings::remote_read_ahead`].
-    pub remote_read_ahead: bool,
-    pub(super) extension: Extension,
 }
 
 impl Default for PersistenceSettings {
@@ -37,11 +31,19 @@ impl Default for PersistenceSettings {
             stripe: false,
             drain: true,
             bytes_max: None,
-            forget_members_after: Duration::from_hours(24),
-            remote_read_ahead: false,
-            extension: Extension::default(),
         }
     }
+}
+
+/// What the cache keeps through a restart, and for how long it keeps work.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LifecycleSettings {
+    /// Whether the node keeps no entries and no blocks.
+    pub ephemeral: bool,
+    /// The folder on tmpfs or hugetlbfs in which the blocks outlast the process, if any.
+    pub memory_path: Option<PathBuf>,
+    /// How long the services keep new work; `None` keeps it until it is deleted.
+    pub work_retention: Option<Duration>,
 }
 
 impl Settings {

@@ -20,6 +20,8 @@ pub struct ServiceSettings {
     pub strategy: Option<Strategy>,
     /// The encoding and read-ahead options that accompany the service's cache strategy.
     pub options: StrategyOptions,
+    /// Overrides [`super::CacheSettings::retention_is_hint`].
+    pub retention_is_hint: Option<bool>,
     /// Port of the service's listener; 0 lets the system choose.
     pub port: Option<u16>,
     /// TTL of the service's cached responses; defaults to the node's.

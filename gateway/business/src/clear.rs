@@ -65,7 +65,7 @@ pub async fn clear(
     let cluster = tasks.records().cluster();
     let cleared = match scope {
         ClearScope::Computed => {
-            let (report, pending_nodes) = cluster.clear_computed(service, deadline).await?;
+            let (report, pending_nodes) = cluster.admin().clear_computed(service, deadline).await?;
             Cleared {
                 report,
                 scope,
@@ -78,7 +78,7 @@ pub async fn clear(
                 .clock()
                 .deadline(cluster.clock().remaining(deadline) / 3);
             let deleted_work = count_group(tasks, settings, service, soon).await.ok();
-            let report = cluster.purge(service, deadline).await?;
+            let report = cluster.admin().purge(service, deadline).await?;
             Cleared {
                 report,
                 scope,
@@ -105,11 +105,14 @@ async fn count_group(
     deadline: Deadline,
 ) -> Result<BTreeMap<String, WorkCounts>, Problem> {
     let cluster = tasks.records().cluster();
-    let tag = cluster.domain(service, None)?.tag;
+    let tag = cluster.services().domain(service, None)?.tag;
     let mut counts = BTreeMap::new();
     for (name, service) in &settings.services {
         if let Some(profile) = &service.profile
-            && cluster.domain(name, None).is_ok_and(|it| it.tag == tag)
+            && cluster
+                .services()
+                .domain(name, None)
+                .is_ok_and(|it| it.tag == tag)
         {
             counts.insert(name.clone(), count(tasks, profile, deadline).await?);
         }

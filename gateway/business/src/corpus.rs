@@ -85,9 +85,11 @@ impl Corpus {
     ) -> Result<Self, Problem> {
         Ok(Self {
             cluster: cluster.clone(),
-            entries: cluster.entries(EntryAck::DiskIfWorking),
+            entries: cluster.entries().with_ack(EntryAck::DiskIfWorking),
             // No header can carry the first character.
-            domain: cluster.domain(service, Some(&format!("\u{0}corpus-1/{service}")))?,
+            domain: cluster
+                .services()
+                .domain(service, Some(&format!("\u{0}corpus-1/{service}")))?,
             deadline,
         })
     }
@@ -247,8 +249,11 @@ impl Corpus {
                 let after = changed(before, &change);
                 if after.len() > BUCKET_BYTES_MAX {
                     let detail = "the corpus's index takes no further document like this one";
-                    return Err(Problem::new(StatusCode::INSUFFICIENT_STORAGE, "corpus_full", detail)
-                        .hint("delete copies of this document, or divide the corpus among several services"));
+                    return Err(Problem::new(
+                        StatusCode::INSUFFICIENT_STORAGE,
+                        "corpus_full",
+                        detail,
+                    ));
                 }
                 if after != before {
                     calls.push((

@@ -128,7 +128,7 @@ impl Drafter {
             })
         });
         Ok(ProcessRequest {
-            door: InferenceApi::Process,
+            api: InferenceApi::Process,
             prompt: self
                 .processor
                 .conversation_without_thinking(messages.collect())?,
@@ -306,23 +306,18 @@ impl From<DraftError> for Fault {
             DraftError::References(error, names) => {
                 let detail =
                     format!("{error}; the prompt begins with the reference documents {names}");
-                return Self::new(
-                    error.code(),
-                    detail,
+                return Self::new(error.code(), detail).hint(
                     "shorten or delete a reference document, or use a model with a longer context",
                 );
             }
-            DraftError::Empty => {
-                let hint = "try again; for a reasoning model, raise max_length or switch its reasoning off";
-                return Self::new("text_empty", "the model wrote no text", hint);
-            }
+            DraftError::Empty => return Self::new("text_empty", "the model wrote no text"),
         };
         if let ProcessError::Model { reason } = &error {
             tracing::error!(code = "generation_failed", %reason, "the model failed to generate a document");
         }
         Self {
             retry_after_s: error.retry_after_s(),
-            ..Self::new(error.code(), error.to_string(), error.hint())
+            ..Self::new(error.code(), error.to_string())
         }
     }
 }

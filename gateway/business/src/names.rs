@@ -2,6 +2,7 @@
 
 use ultrakv_actors::Domain;
 use ultrakv_actors::clock::Deadline;
+use ultrakv_cluster::entry::EntrySlots;
 use ultrakv_cluster::{ClusterHandle, EntryError};
 
 const SCAN_COUNT: usize = 4_096;
@@ -17,7 +18,8 @@ pub(crate) async fn scan<T>(
     let mut cursor = 0;
     loop {
         let (next, names) = cluster
-            .entry_scan(domain, cursor, SCAN_COUNT, deadline)
+            .entries()
+            .scan((domain, EntrySlots::All), cursor, SCAN_COUNT, deadline)
             .await?;
         selected.extend(names.iter().filter_map(|name| select(name)));
         if next == 0 {

@@ -79,7 +79,7 @@ impl References<'_> {
             .change(self.record(), self.deadline, change);
         count.await?.ok_or_else(|| {
             let detail = format!("a service has at most {DOCUMENTS_MAX} reference documents, of {BYTES_MAX} bytes together");
-            Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "references_full", detail).hint("shorten or delete a reference document")
+            Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "references_full", detail)
         })
     }
 

@@ -24,7 +24,7 @@ const PAUSE_MAX: Duration = Duration::from_hours(1);
 
 /// Gives every service's work the retention, and checks that again and again: a restored backup may bring work that lacks it.
 pub async fn apply(tasks: Tasks, settings: Arc<Settings>) {
-    let retention = settings.lifecycle().work_retention;
+    let retention = settings.lifecycle.work_retention;
     let services = settings.services.values();
     let profiles = Vec::from_iter(services.filter_map(|it| it.profile.as_deref()));
     let mut retry_pause = PAUSE_MIN;
@@ -63,7 +63,7 @@ async fn apply_to(
     if records.read(mark, deadline()).await? == Some(seconds) {
         return Ok(true);
     }
-    let members = cluster.status().members;
+    let members = cluster.admin().status().members;
     let is_uniform = members.array_windows().all(|[a, b]| a.version == b.version);
 
     let ids = tasks.ids(service, deadline()).await?;

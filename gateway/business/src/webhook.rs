@@ -412,7 +412,7 @@ mod tests {
         record.about = json!({ "title": "a secret title" });
         record.area = "a secret area".to_owned();
         record.result = json!({ "excerpt": "a secret text" });
-        record.error = Some(Fault::new("deadline", "a secret detail", "ask for less"));
+        record.error = Some(Fault::new("deadline", "a secret detail").hint("ask for less"));
         record.status = Status::Failed;
         record.ended_ms = Some(1_766_102_400_000);
         let (event, body) = event("bul", &record);

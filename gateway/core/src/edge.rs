@@ -316,7 +316,6 @@ pub(crate) async fn no_such_method() -> Problem {
         "method_not_allowed",
         "the route does not support this method",
     )
-    .hint("use a method listed in the allow header")
 }
 
 /// Renders a failure in the error format of its path and in the caller's language. Rejections from axum itself also become problems.
@@ -341,9 +340,7 @@ fn render_errors(
         response.headers().contains_key(header::CONTENT_TYPE) && !is_plain_text(&response);
     if (status.is_client_error() || status.is_server_error()) && !is_ours {
         let detail = status.canonical_reason().unwrap_or("the request failed");
-        return Problem::new(status, "request_refused", detail)
-            .hint("see /openapi.json for what this route accepts")
-            .render(shape, Some(id.as_str()));
+        return Problem::new(status, "request_refused", detail).render(shape, Some(id.as_str()));
     }
     response
 }

@@ -142,10 +142,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
         let query = axum::extract::Query::<T>::from_request_parts(parts, state).await;
         query
             .map(|axum::extract::Query(value)| Self(value))
-            .map_err(|rejection| {
-                Problem::bad_request("query_invalid", rejection.body_text())
-                    .hint("see /openapi.json for the parameters of this route")
-            })
+            .map_err(|rejection| Problem::bad_request("query_invalid", rejection.body_text()))
     }
 }
 
@@ -156,7 +153,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
 pub fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem> {
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
         let detail = "the body begins with the byte order mark of UTF-16";
-        return Err(Problem::bad_request("invalid_utf8", detail).hint("encode the body as UTF-8"));
+        return Err(Problem::bad_request("invalid_utf8", detail));
     }
     let text = std::str::from_utf8(bytes).map_err(|error| {
         Problem::bad_request(
@@ -166,15 +163,13 @@ pub fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem> {
                 error.valid_up_to()
             ),
         )
-        .hint("encode the body as UTF-8")
     })?;
     // RFC 8259, section 8.1, lets parsers ignore a byte order mark.
     let text = text.trim_prefix('\u{feff}');
     // Serde would also accept an array of the fields in order, which the schema does not allow.
     if text.trim_start().starts_with('[') {
         let message = "the body must be a JSON object, not a list";
-        return Err(Problem::bad_request("field_invalid", message)
-            .hint("see /openapi.json for the fields of this route"));
+        return Err(Problem::bad_request("field_invalid", message));
     }
     let mut document = serde_json::Deserializer::from_str(text);
     let value = serde_path_to_error::deserialize(&mut document).map_err(|error| {
@@ -190,8 +185,7 @@ fn json_problem(error: &serde_json::Error, path: Option<String>) -> Problem {
     use serde_json::error::Category;
     match error.classify() {
         Category::Data => {
-            let problem = Problem::bad_request("field_invalid", error.to_string())
-                .hint("see /openapi.json for the fields of this route");
+            let problem = Problem::bad_request("field_invalid", error.to_string());
             match path {
                 Some(path) => problem.param(path),
                 None => problem,
@@ -199,7 +193,6 @@ fn json_problem(error: &serde_json::Error, path: Option<String>) -> Problem {
         }
         Category::Syntax | Category::Eof | Category::Io => {
             Problem::bad_request("json_invalid", format!("the body is not JSON: {error}"))
-                .hint("send one JSON document and nothing after it")
         }
     }
 }
@@ -216,25 +209,21 @@ pub fn require_json(headers: &HeaderMap) -> Result<(), Problem> {
 fn not_json() -> Problem {
     let detail = "this route requires a JSON body";
     Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_json", detail)
-        .hint("send the header content-type: application/json")
 }
 
 /// The problem for a body with a content encoding.
 fn encoded() -> Problem {
     let detail = "this listener does not support content-encoding";
     Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "body_encoded", detail)
-        .hint("send the body uncompressed")
 }
 
 /// The problem for a body that could not be read to its end.
 fn body_broken(error: &axum::Error) -> Problem {
     if signature::is_forged(error) {
         let detail = "the body does not match the signed digest";
-        return Problem::new(StatusCode::UNAUTHORIZED, "body_forged", detail)
-            .hint("sign the SHA-256 of exactly the bytes that are sent");
+        return Problem::new(StatusCode::UNAUTHORIZED, "body_forged", detail);
     }
     Problem::bad_request("body_broken", "the body ended before it was complete")
-        .hint("send as many bytes as content-length says, or a complete chunked body")
 }
 
 /// Whether the body has a content encoding other than `identity`.

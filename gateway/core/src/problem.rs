@@ -5,7 +5,6 @@
 //! host.
 
 mod convert;
-mod documented;
 pub mod spanish;
 
 use std::borrow::Cow;
@@ -14,6 +13,7 @@ use axum::Json;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
+use ultrakv_base::errors;
 use utoipa::ToSchema;
 
 use crate::language::Language;
@@ -159,15 +159,16 @@ fn shortened(mut text: String, bytes_max: usize) -> String {
 }
 
 impl Problem {
-    /// Creates a problem with a status, a stable code, and a description of this occurrence.
+    /// Creates a problem with a status, a stable code, and a description of this occurrence. Its hint is that of the catalogue.
     #[must_use]
     pub fn new(status: StatusCode, code: &'static str, detail: impl Into<String>) -> Self {
+        let row = errors::row(code);
         Self(Box::new(ProblemFields {
             status,
             code,
             detail: shortened(detail.into(), DETAIL_BYTES_MAX),
-            hint: Cow::Borrowed(""),
-            documented_code: documented::code(code, status),
+            hint: Cow::Borrowed(row.hint),
+            documented_code: row.original_code(status.as_u16()),
             param: None,
             headers: Vec::new(),
             is_localized: false,
@@ -189,9 +190,7 @@ impl Problem {
     /// 429: no permit was free; the same request may succeed shortly.
     #[must_use]
     pub fn busy(detail: impl Into<String>) -> Self {
-        Self::new(StatusCode::TOO_MANY_REQUESTS, "busy", detail)
-            .hint("retry after the time in Retry-After, with fewer concurrent requests")
-            .retry_after(1)
+        Self::new(StatusCode::TOO_MANY_REQUESTS, "busy", detail).retry_after(1)
     }
 
     /// 504: the deadline passed before the response was ready.
@@ -202,15 +201,12 @@ impl Problem {
             "deadline",
             "the deadline passed before the response was ready",
         )
-        .hint("request less work, or raise x-request-timeout or limits.request_timeout")
     }
 
     /// 503: a part of the node is down or stopping.
     #[must_use]
     pub fn unavailable(code: &'static str, detail: impl Into<String>) -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, code, detail)
-            .hint("retry after the time in Retry-After; see /readyz?verbose on the admin listener")
-            .retry_after(1)
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, code, detail).retry_after(1)
     }
 
     /// 500: an internal error. The cause is logged under the request's id, and never appears in the response.
@@ -221,10 +217,9 @@ impl Problem {
             code,
             "the server failed on this request",
         )
-        .hint("report the request id to the operator; the log has the cause")
     }
 
-    /// Sets the hint on what the caller can do.
+    /// Replaces the catalogue's hint with one for this occurrence.
     #[must_use]
     pub fn hint(mut self, hint: impl Into<Cow<'static, str>>) -> Self {
         self.0.hint = hint.into();
@@ -235,13 +230,6 @@ impl Problem {
     #[must_use]
     pub fn param(mut self, param: impl Into<String>) -> Self {
         self.0.param = Some(shortened(param.into(), PARAM_BYTES_MAX));
-        self
-    }
-
-    /// Overrides the documented code that is derived from the code and status.
-    #[must_use]
-    pub fn documented_as(mut self, code: &'static str) -> Self {
-        self.0.documented_code = Some(code);
         self
     }
 
@@ -428,7 +416,7 @@ mod tests {
         let expected = serde_json::json!({
             "type": "urn:ultrakv:problem:busy", "title": "Too Many Requests", "status": 429,
             "detail": "16 requests are running", "code": "busy", "documented_code": "S004",
-            "hint": "retry after the time in Retry-After, with fewer concurrent requests",
+            "hint": "retry after a moment, with fewer concurrent requests; no part of this one was executed",
             "request_id": "r-1",
         });
         assert_eq!(body.expect("a problem is plain data"), expected);

@@ -27,7 +27,7 @@ use crate::limits::rate::RateGate;
 #[derive(Debug, Clone)]
 pub struct Stack {
     /// The listener that the stack serves.
-    pub door: ListenerKind,
+    pub listener: ListenerKind,
     /// Authentication and authorization.
     pub access: Access,
     /// The limits on each request.
@@ -46,12 +46,12 @@ impl Stack {
             let problem = edge::no_such_route(uri.path(), &paths);
             async move { problem }
         };
-        let cors = self.access.network_policies(self.door).cors_layer();
+        let cors = self.access.network_policies(self.listener).cors_layer();
         let steps = Arc::new(Steps {
-            edge: Edge::new(self.door, self.clock, self.access.audit().clone()),
+            edge: Edge::new(self.listener, self.clock, self.access.audit().clone()),
             limits: self.limits,
             guard: Guard {
-                listener: self.door,
+                listener: self.listener,
                 access: self.access,
             },
             rates: self.rates,

@@ -94,10 +94,6 @@ pub struct Services {
     limits: Arc<BTreeMap<String, ServiceLimits>>,
 }
 
-// As released. A panic leaves at worst a request half counted.
-impl std::panic::UnwindSafe for Services {}
-impl std::panic::RefUnwindSafe for Services {}
-
 /// The current incarnation of a service's actor, and its state.
 #[derive(Debug, Clone)]
 struct Registered {
@@ -114,6 +110,8 @@ struct ServiceLimits {
     response_ttl: Duration,
     /// How long callers may wait for a generation slot; `None` if only their deadline limits it.
     wait_max: Option<Duration>,
+    /// Whether a duration in `prompt_cache_retention` leaves a prompt to the eviction policy.
+    is_retention_hint: bool,
 }
 
 impl Services {
@@ -128,6 +126,9 @@ impl Services {
             let limits = ServiceLimits {
                 free: Arc::new(Semaphore::new(permits_max)),
                 permits_max,
+                is_retention_hint: service
+                    .retention_is_hint
+                    .unwrap_or(settings.cache.retention_is_hint),
                 response_ttl: service
                     .response_ttl
                     .unwrap_or(settings.process.response_ttl),
@@ -146,6 +147,12 @@ impl Services {
     /// Returns the TTL of a service's cached responses, if the service is configured.
     pub fn response_ttl(&self, service: &str) -> Option<Duration> {
         self.limits.get(service).map(|limits| limits.response_ttl)
+    }
+
+    pub(crate) fn is_retention_hint(&self, service: &str) -> bool {
+        self.limits
+            .get(service)
+            .is_some_and(|it| it.is_retention_hint)
     }
 
     /// How long callers of a service may wait for a generation slot, where that is bounded.

@@ -112,9 +112,9 @@ impl StatsSnapshot {
         // The semaphore is never closed, and waiting is bounded by the request's own time.
         let permit = sources.gatherers.acquire().await.ok();
         let deadline = sources.cluster.clock().deadline(GATHER_TIME);
-        let shards = sources.cluster.stats(deadline).await.ok();
+        let shards = sources.cluster.cache().stats(deadline).await.ok();
         drop(permit);
-        let mut checks = sources.cluster.readiness();
+        let mut checks = sources.cluster.admin().readiness();
         checks.push(Check {
             name: "shards",
             ok: shards.is_some(),
@@ -125,7 +125,7 @@ impl StatsSnapshot {
             },
         });
         let disk = sources.cluster.cache().disk().map(Disk::report);
-        let is_log_failing = sources.cluster.is_entry_log_failing();
+        let is_log_failing = sources.cluster.admin().is_entry_log_failing();
         if sources.settings.persistence.enabled || is_log_failing {
             // A node without its disk still serves, so this check only informs.
             let mut detail = describe_disk(disk.as_ref());
@@ -165,10 +165,10 @@ impl StatsSnapshot {
                 _ => "unhealthy",
             },
             disk,
-            bytes_max: sources.cluster.budget().bytes_max,
+            bytes_max: sources.cluster.cache().budget().bytes_max,
             tokens_max: sources.settings.cache.tokens_max,
             checks,
-            actors: sources.cluster.actors(),
+            actors: sources.cluster.admin().actors(),
             requests_in_progress: sources.limits.requests_in_progress(),
             connections: sources.connections.now(),
             blocks_held: (sources.blocks_leased)(),

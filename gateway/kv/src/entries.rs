@@ -138,7 +138,10 @@ async fn get_entry(
     ResponseDeadline(deadline): ResponseDeadline,
     caller: Caller,
 ) -> Result<Response, Problem> {
-    let entries = state.cluster.entries(state.default_ack(&caller.service));
+    let entries = state
+        .cluster
+        .entries()
+        .with_ack(state.default_ack(&caller.service));
     let store = Store::new(&state, &entries, &caller.service, deadline);
     let found = store.get(&domain, name.as_bytes()).await?;
     let (
@@ -149,11 +152,8 @@ async fn get_entry(
             ttl_ms,
         },
         has_tag,
-    ) = found.ok_or_else(|| {
-        Problem::not_found("entry_missing", "there is no entry with that name").hint(
-            "it was never written, was deleted, has expired or, if it is `cached`, was evicted",
-        )
-    })?;
+    ) = found
+        .ok_or_else(|| Problem::not_found("entry_missing", "there is no entry with that name"))?;
     let mut response = response_with(value);
     let headers = response.headers_mut();
     let octets = HeaderValue::from_static("application/octet-stream");
@@ -215,15 +215,13 @@ async fn put_entry(
 ) -> Result<Response, Problem> {
     if params.class == Some(Class::Cached) && params.ack == Some(Ack::Disk) {
         let message = "`cached` entries are not written to disk";
-        return Err(Problem::bad_request("ack_invalid", message)
-            .hint("omit `ack`, or use `class=kept`")
-            .param("ack"));
+        return Err(Problem::bad_request("ack_invalid", message).param("ack"));
     }
     let class = match params.class.unwrap_or_default() {
         Class::Kept => EntryClass::Kept,
         Class::Cached => EntryClass::Cached,
         Class::Policy => {
-            let entries = state.cluster.entries(EntryAck::All);
+            let entries = state.cluster.entries().with_ack(EntryAck::All);
             let store = Store::new(&state, &entries, &caller.service, deadline);
             let has_ttl = params.ttl_ms.is_some();
             Box::pin(class_by_policy(&store, &caller.service, has_ttl)).await?
@@ -240,7 +238,8 @@ async fn put_entry(
     };
     let entries = state
         .cluster
-        .entries(ack.unwrap_or(EntryAck::DiskIfWorking))
+        .entries()
+        .with_ack(ack.unwrap_or(EntryAck::DiskIfWorking))
         .deferred();
     let store = Store::new(&state, &entries, &caller.service, deadline);
     let key = name.as_bytes();
@@ -297,8 +296,7 @@ async fn put_whole(
 ) -> Result<u64, Problem> {
     if is_guarded(value) {
         let message = "the value begins with 16 bytes that the node reserves for itself";
-        return Err(Problem::bad_request("value_reserved", message)
-            .hint("encode the value, or give it a prefix"));
+        return Err(Problem::bad_request("value_reserved", message));
     }
     let put = |entries: EntryRouter, only_if| {
         let value = value.clone();
@@ -344,7 +342,10 @@ async fn delete_entry(
 ) -> Result<axum::Json<EntryDeleteResponse>, Problem> {
     let only_if = condition(&headers)?;
     let ack = chosen_ack(params.ack, &state, &caller);
-    let entries = state.cluster.entries(ack.unwrap_or(EntryAck::All));
+    let entries = state
+        .cluster
+        .entries()
+        .with_ack(ack.unwrap_or(EntryAck::All));
     let store = Store::new(&state, &entries, &caller.service, deadline);
     let key = name.as_bytes();
     let domain = &domain;
@@ -403,7 +404,6 @@ fn condition_invalid(name: &HeaderName) -> Problem {
         "condition_invalid",
         "the precondition is not supported for entries",
     )
-    .hint("send `if-match: \"VERSION\"`, `if-match: *` or `if-none-match: *`, and only one of them")
     .param(name.as_str())
 }
 

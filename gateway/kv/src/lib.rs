@@ -69,7 +69,7 @@ impl KvState {
             background_verifier: BackgroundVerifier::start(
                 cluster.cache().clone(),
                 clock.clone(),
-                settings.hardware(),
+                &settings.hardware,
             ),
             redis: Executor::new(&settings),
             leases: HeldLeases::new(clock.clone()),
@@ -127,7 +127,7 @@ impl KvState {
     /// Returns the acknowledgement level for writes that a power cut must not reorder: the disks, wherever there are any.
     fn durable_ack(&self, service: &str) -> EntryAck {
         match self.default_ack(service) {
-            EntryAck::All if self.cluster.has_any_entry_log() => EntryAck::DiskUnlessFailed,
+            EntryAck::All if self.cluster.admin().has_any_entry_log() => EntryAck::DiskUnlessFailed,
             ack => ack,
         }
     }

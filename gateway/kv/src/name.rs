@@ -72,9 +72,7 @@ pub fn check(name: &[u8], param: &str) -> Result<(), Problem> {
         "a name must be 1 to {NAME_BYTES_MAX} bytes, this one has {}",
         name.len()
     );
-    Err(Problem::bad_request("name_invalid", detail)
-        .hint("use a digest of the name")
-        .param(param))
+    Err(Problem::bad_request("name_invalid", detail).param(param))
 }
 
 /// The domain that the caller's names are resolved under, from the caller's service and salt.
@@ -92,12 +90,12 @@ impl FromRequestParts<KvState> for Scope {
             Some(_) => {
                 let detail =
                     format!("a salt must be visible ASCII of at most {SALT_BYTES_MAX} bytes");
-                return Err(Problem::bad_request("salt_invalid", detail)
-                    .hint("use a digest of the salt")
-                    .param(SALT));
+                return Err(Problem::bad_request("salt_invalid", detail).param(SALT));
             }
         };
-        Ok(Self(state.cluster.domain(&caller.service, salt)?))
+        Ok(Self(
+            state.cluster.services().domain(&caller.service, salt)?,
+        ))
     }
 }
 

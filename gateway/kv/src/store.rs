@@ -141,7 +141,11 @@ impl<'a> Store<'a> {
             // No HTTP header can hold this salt.
             _ => Some(format!("\0redis-{space}")),
         };
-        let domain = self.state.cluster.domain(self.service, salt.as_deref());
+        let domain = self
+            .state
+            .cluster
+            .services()
+            .domain(self.service, salt.as_deref());
         domain.map_err(|_unknown| EntryError::DomainPurged)
     }
 

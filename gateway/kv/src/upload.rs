@@ -20,10 +20,10 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout, timeout_at};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::device::Buffer;
-use ultrakv_actors::{Admission, BlockPut, BlockWriter, Domain, PutError, RequestError, Stored};
+use ultrakv_actors::{Admission, BlockPut, BlockWriter, PutError, RequestError, Stored};
 use ultrakv_base::to_usize;
 use ultrakv_cache::{Checksum, PutRefusal};
-use ultrakv_cluster::block::{Ack, ChainWriter};
+use ultrakv_cluster::block::ChainWriter;
 use ultrakv_gateway_core::limits::body_too_slow;
 use ultrakv_gateway_core::problem::Problem;
 
@@ -99,13 +99,11 @@ struct Incoming {
 /// An upload of consecutive blocks. Dropping it stores nothing.
 pub(crate) struct Upload<'a> {
     state: &'a KvState,
-    domain: &'a Domain,
     /// The blocks' write requests, with unsealed headers and empty payloads.
     puts: Vec<BlockPut>,
     blocks: Vec<Incoming>,
     /// The index of the block that is being received.
     current: usize,
-    ack: Ack,
     deadline: Deadline,
     /// The running checksum to compare with the client's; `None` if the client sends none.
     checksum: Option<Checksum>,
@@ -117,38 +115,10 @@ pub(crate) struct Upload<'a> {
 }
 
 impl<'a> Upload<'a> {
-    /// Begins the upload of the block that `put` describes. The block's slot determines its location.
-    pub(crate) async fn begin(
-        state: &'a KvState,
-        domain: &'a Domain,
-        put: BlockPut,
-        ack: Ack,
-        deadline: Deadline,
-    ) -> Result<Self, PutError> {
-        let share = state.pools.share(put.header.payload_bytes).await;
-        let mut admission = None;
-        if share.is_some() && ack != Ack::Committed {
-            admission = retry(state, deadline, || {
-                state.cluster.blocks().reserve(domain, &put, deadline)
-            })
-            .await?;
-        }
-        let upload = Self::new(
-            state,
-            domain,
-            vec![put],
-            admission.map(|it| vec![it]),
-            share,
-            deadline,
-        );
-        Ok(Self { ack, ..upload })
-    }
-
     /// Begins the upload of the leading blocks of a run of a chain. [`Self::len`] returns how many were accepted. Without
     /// `writer`, it reserves no pages.
-    pub(crate) async fn begin_run(
+    pub(crate) async fn begin(
         state: &'a KvState,
-        domain: &'a Domain,
         writer: Option<&ChainWriter>,
         run: Vec<BlockPut>,
         deadline: Deadline,
@@ -163,12 +133,11 @@ impl<'a> Upload<'a> {
         {
             admissions = retry(state, deadline, || writer.reserve(&run, deadline)).await?;
         }
-        Ok(Self::new(state, domain, run, admissions, share, deadline))
+        Ok(Self::new(state, run, admissions, share, deadline))
     }
 
     fn new(
         state: &'a KvState,
-        domain: &'a Domain,
         mut puts: Vec<BlockPut>,
         admissions: Option<Vec<Admission>>,
         share: Option<OwnedSemaphorePermit>,
@@ -200,12 +169,10 @@ impl<'a> Upload<'a> {
         let keeps_nothing = blocks.iter().all(|it| matches!(it.sink, Sink::Discard(_)));
         Self {
             state,
-            domain,
             share: if keeps_nothing { None } else { share },
             puts,
             blocks,
             current: 0,
-            ack: Ack::One,
             deadline,
             checksum: None,
             stride_ends: Instant::now() + STRIDE_TIME,
@@ -300,38 +267,11 @@ impl<'a> Upload<'a> {
             return Ok(());
         }
         let detail = "the received bytes do not match the checksum";
-        Err(Problem::bad_request("checksum_mismatch", detail)
-            .hint(
-                "send the block again; if this persists, check the client's XXH3-64 implementation",
-            )
-            .documented_as("E004"))
+        Err(Problem::bad_request("checksum_mismatch", detail))
     }
 
-    /// Stores the block of [`Self::begin`].
-    pub(crate) async fn commit(mut self) -> Result<Stored, PutError> {
-        let (put, block) = self
-            .puts
-            .pop()
-            .zip(self.blocks.pop())
-            .ok_or(PutRefusal::Malformed)?;
-        let put = match block.sink {
-            Sink::Pages(writer) => return writer.commit(self.deadline).await,
-            Sink::Discard(stored) => return Ok(stored),
-            Sink::Buffer(buffer, checksum) => with_payload(put, buffer.into(), &checksum),
-            Sink::Heap(payload) => sealed(put, payload).await,
-        };
-        let cluster = &self.state.cluster;
-        let deadline = self.deadline;
-        let put = || {
-            cluster
-                .blocks()
-                .store(self.domain, put.clone(), self.ack, deadline)
-        };
-        retry(self.state, deadline, put).await
-    }
-
-    /// Stores the first `count` blocks of [`Self::begin_run`].
-    pub(crate) async fn commit_run(
+    /// Stores the first `count` blocks of [`Self::begin`].
+    pub(crate) async fn commit(
         mut self,
         writer: &mut ChainWriter,
         count: usize,

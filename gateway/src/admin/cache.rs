@@ -60,7 +60,7 @@ async fn stats(
     let service = state.processor.services().stats(&caller.service).await;
     let settings = SettingsResponse::of(&state, &caller.service);
     let gpus = state.cluster.cache().gpu_report().devices;
-    let mut models = state.cluster.model_lookups();
+    let mut models = state.cluster.admin().model_lookups();
     models.retain(|model| model.service == caller.service);
     let mut response = StatsResponse::new(&node_stats, gpus, service, settings, models);
     response.misses = state.cluster.prompts().miss_counts();

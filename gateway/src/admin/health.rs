@@ -173,7 +173,7 @@ async fn readyz(
     let has_option = |option| query.split('&').any(|part| part == option);
     let must_have_joined = has_option("degraded=joined");
     let mut stats = StatsSnapshot::gather(&state.stats).await;
-    if must_have_joined && !state.cluster.has_joined() {
+    if must_have_joined && !state.cluster.admin().has_joined() {
         stats.checks.push(ultrakv_cluster::Check {
             name: "joined",
             ok: false,
@@ -261,7 +261,7 @@ async fn status(State(state): State<AppState>, _caller: Caller) -> Json<StatusRe
     let model = state.processor.model();
     let engine = state.engine.as_ref().map(Engine::info);
     Json(StatusResponse {
-        cluster: state.cluster.status(),
+        cluster: state.cluster.admin().status(),
         model: ModelResponse {
             name: model.name.clone(),
             parameters: engine.map(|engine| engine.parameters),
@@ -285,7 +285,7 @@ async fn status(State(state): State<AppState>, _caller: Caller) -> Json<StatusRe
     responses((status = 200, description = "Every actor, parents before their children.", body = ActorsResponse)))]
 async fn actors(State(state): State<AppState>, _caller: Caller) -> Json<ActorsResponse> {
     Json(ActorsResponse {
-        actors: state.cluster.actors(),
+        actors: state.cluster.admin().actors(),
     })
 }
 
@@ -293,7 +293,7 @@ async fn actors(State(state): State<AppState>, _caller: Caller) -> Json<ActorsRe
 #[utoipa::path(get, path = "/v1/prefetch", tag = "node",
     responses((status = 200, description = "Statistics since the prefetch actor last started.", body = Object)))]
 async fn prefetch(State(state): State<AppState>, _caller: Caller) -> Json<PrefetchReport> {
-    Json(state.cluster.prefetch().report())
+    Json(state.cluster.cache().prefetch().report())
 }
 
 /// The servers that this node calls.

@@ -67,8 +67,8 @@ struct Detail {
 async fn status(State(state): State<AppState>, _caller: Caller) -> Result<Response, Problem> {
     let build = |cluster: &ClusterHandle| {
         JsonResponse(Detail {
-            status: cluster.status(),
-            slots: cluster.slots(),
+            status: cluster.admin().status(),
+            slots: cluster.admin().slots(),
         })
     };
     respond_blocking(state, build).await
@@ -90,7 +90,7 @@ async fn respond_blocking<A: IntoResponse>(
 async fn nodes(State(state): State<AppState>, _caller: Caller) -> JsonResponse<NodesResponse> {
     let deadline = state.cluster.clock().deadline(REPORTS_TIMEOUT);
     JsonResponse(NodesResponse {
-        nodes: state.cluster.reports(deadline).await,
+        nodes: state.cluster.admin().reports(deadline).await,
     })
 }
 
@@ -98,9 +98,10 @@ async fn nodes(State(state): State<AppState>, _caller: Caller) -> JsonResponse<N
 #[utoipa::path(post, path = "/v1/cluster/rdma/check", tag = "cluster",
     responses((status = 200, description = "The devices and the links, or the `problem` that prevents RDMA.", body = Object)))]
 async fn check_rdma(State(state): State<AppState>, _caller: Caller) -> JsonResponse<RdmaReport> {
-    let checked = tokio::time::timeout(RDMA_CHECK_TIMEOUT, state.cluster.check_rdma()).await;
+    let checked =
+        tokio::time::timeout(RDMA_CHECK_TIMEOUT, state.cluster.admin().check_rdma()).await;
     let checked = checked.unwrap_or_else(|_| {
-        let mut report = state.cluster.rdma()?;
+        let mut report = state.cluster.admin().rdma()?;
         let late = "the check did not end in time; these are the last known outcomes";
         report.problem = report.problem.or(Some(late.to_owned()));
         Some(report)
@@ -115,7 +116,8 @@ async fn check_rdma(State(state): State<AppState>, _caller: Caller) -> JsonRespo
 #[utoipa::path(get, path = "/v1/cluster/layout", tag = "cluster",
     responses((status = 200, description = "Each member's share of the slots.", body = LayoutResponse)))]
 async fn layout(State(state): State<AppState>, _caller: Caller) -> Result<Response, Problem> {
-    let build = |cluster: &ClusterHandle| JsonResponse(LayoutResponse::from(cluster.layout()));
+    let build =
+        |cluster: &ClusterHandle| JsonResponse(LayoutResponse::from(cluster.admin().layout()));
     respond_blocking(state, build).await
 }
 
@@ -123,7 +125,7 @@ async fn layout(State(state): State<AppState>, _caller: Caller) -> Result<Respon
 #[utoipa::path(get, path = "/v1/cluster/jobs", tag = "cluster",
     responses((status = 200, description = "Running and finished jobs.", body = JobsResponse)))]
 async fn jobs(State(state): State<AppState>, _caller: Caller) -> JsonResponse<JobsResponse> {
-    JsonResponse(state.cluster.jobs().into())
+    JsonResponse(state.cluster.admin().jobs().into())
 }
 
 /// One job.
@@ -139,7 +141,7 @@ async fn job(
     _caller: Caller,
     JobPath(id): JobPath,
 ) -> Result<JsonResponse<JobResponse>, Problem> {
-    Ok(JsonResponse(state.cluster.job(id)?.into()))
+    Ok(JsonResponse(state.cluster.admin().job(id)?.into()))
 }
 
 /// Cancels a job. A rebalance stops where it is; a join or a drain is rolled back.
@@ -158,7 +160,7 @@ async fn job_cancel(
     JobPath(id): JobPath,
     ResponseDeadline(deadline): ResponseDeadline,
 ) -> Result<JsonResponse<JobResponse>, Problem> {
-    let job = state.cluster.job_cancel(id, deadline).await?;
+    let job = state.cluster.admin().job_cancel(id, deadline).await?;
     tracing::info!(job = %id, "a job was cancelled");
     Ok(JsonResponse(job.into()))
 }
@@ -182,7 +184,11 @@ async fn job_throttle(
     Json(body): Json<ThrottleBody>,
 ) -> Result<JsonResponse<JobResponse>, Problem> {
     let throttle = body.throttle();
-    let job = state.cluster.job_throttle(id, throttle, deadline).await?;
+    let job = state
+        .cluster
+        .admin()
+        .job_throttle(id, throttle, deadline)
+        .await?;
     tracing::info!(job = %id, throttle, "a job was throttled");
     Ok(JsonResponse(job.into()))
 }
@@ -201,7 +207,11 @@ async fn rebalance(
     ResponseDeadline(deadline): ResponseDeadline,
     JsonOrDefault(body): JsonOrDefault<RebalanceBody>,
 ) -> Result<(StatusCode, JsonResponse<JobResponse>), Problem> {
-    let job = state.cluster.rebalance(body.throttle(), deadline).await?;
+    let job = state
+        .cluster
+        .admin()
+        .rebalance(body.throttle(), deadline)
+        .await?;
     tracing::info!(job = %job.id, "a rebalance was requested");
     Ok((StatusCode::ACCEPTED, JsonResponse(job.into())))
 }
@@ -226,7 +236,11 @@ async fn drain(
 ) -> Result<(StatusCode, JsonResponse<JobResponse>), Problem> {
     let leave = body.leave;
     let throttle = body.throttle();
-    let job = state.cluster.drain(node, leave, throttle, deadline).await?;
+    let job = state
+        .cluster
+        .admin()
+        .drain(node, leave, throttle, deadline)
+        .await?;
     tracing::info!(%node, leave, job = %job.id, "a drain was requested");
     Ok((StatusCode::ACCEPTED, JsonResponse(job.into())))
 }
@@ -247,7 +261,7 @@ async fn leave(
     NodePath(node): NodePath,
     ResponseDeadline(deadline): ResponseDeadline,
 ) -> Result<JsonResponse<LayoutResponse>, Problem> {
-    let layout = state.cluster.leave(node, deadline).await?;
+    let layout = state.cluster.admin().leave(node, deadline).await?;
     tracing::info!(%node, "a member left");
     Ok(JsonResponse(layout.into()))
 }
@@ -268,7 +282,7 @@ async fn forget(
     NodePath(node): NodePath,
     ResponseDeadline(deadline): ResponseDeadline,
 ) -> Result<JsonResponse<LayoutResponse>, Problem> {
-    let layout = state.cluster.remove_dead(node, deadline).await?;
+    let layout = state.cluster.admin().remove_dead(node, deadline).await?;
     tracing::warn!(code = "member_forgotten", %node, "a member was forgotten");
     Ok(JsonResponse(layout.into()))
 }
@@ -287,7 +301,7 @@ async fn join(
     ResponseDeadline(deadline): ResponseDeadline,
     Json(body): Json<JoinBody>,
 ) -> Result<JsonResponse<JoinResponse>, Problem> {
-    let joined = state.cluster.join(&body.seeds()?, deadline).await?;
+    let joined = state.cluster.admin().join(&body.seeds()?, deadline).await?;
     tracing::info!(cluster = joined.cluster, "this node joined");
     Ok(JsonResponse(joined.into()))
 }

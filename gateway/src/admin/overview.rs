@@ -67,7 +67,7 @@ pub(crate) fn router(state: &AppState) -> OpenApiRouter<AppState> {
     let tasks = state.tasks.clone();
     let state = state.clone();
     let reporter: Arc<StatsReporter> = Arc::new(move || report(state.clone()).boxed());
-    cluster.serve_stats(Arc::downgrade(&reporter));
+    cluster.admin().serve_stats(Arc::downgrade(&reporter));
     OpenApiRouter::<Sources>::new()
         .routes(routes!(overview))
         .with_state(Sources {
@@ -92,7 +92,7 @@ async fn report(state: AppState) -> Bytes {
 #[utoipa::path(get, path = "/v1/overview", tag = "metrics",
     responses((status = 200, description = "Nodes, tiers, services, jobs and findings.", body = Object)))]
 async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<OverviewResponse> {
-    let status = sources.cluster.status();
+    let status = sources.cluster.admin().status();
     let (ids, mut nodes): (Vec<_>, Vec<_>) = nodes(&sources.cluster, &status).into_iter().unzip();
     let reports = join_all(ids.into_iter().map(|id| stats_of(&sources, id))).await;
     let mut stalled = Vec::new();
@@ -105,7 +105,7 @@ async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<Overv
     let history = take_histories(&mut nodes);
     let mut overview = Overview {
         cluster: status.cluster.clone(),
-        jobs: sources.cluster.jobs(),
+        jobs: sources.cluster.admin().jobs(),
         findings: cluster_checks::findings(&status, &nodes, &stalled),
         ..Overview::default()
     };
@@ -157,7 +157,7 @@ async fn stats_of(sources: &Sources, node: NodeId) -> Option<Bytes> {
         return Some((sources.reporter)().await);
     }
     let deadline = cluster.clock().deadline(GATHER_TIME);
-    cluster.stats_of(node, deadline).await.ok()
+    cluster.admin().stats_of(node, deadline).await.ok()
 }
 
 /// The members by name, without statistics. This node is among them even before it has joined.
@@ -166,7 +166,7 @@ fn nodes(cluster: &ClusterHandle, status: &ClusterStatus) -> Vec<(NodeId, NodeOv
         let id = id.to_string();
         format!("{name} ({id:.6})")
     };
-    let layout = cluster.layout();
+    let layout = cluster.admin().layout();
     let mut nodes = Vec::new();
     for member in &status.members {
         let id = member.node_id;

@@ -68,8 +68,8 @@ async fn pages(
     _caller: Caller,
     ResponseDeadline(deadline): ResponseDeadline,
 ) -> Result<Json<PagesResponse>, Problem> {
-    let reports = state.cluster.stats(deadline).await?;
-    let pagings = state.cluster.pagings(deadline).await?;
+    let reports = state.cluster.cache().stats(deadline).await?;
+    let pagings = state.cluster.cache().pagings(deadline).await?;
     let page_bytes = pagings.first().map_or(0, |paging| paging.page_bytes);
     let shards = reports.iter().zip(&pagings);
     Ok(Json(PagesResponse {

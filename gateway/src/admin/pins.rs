@@ -72,13 +72,14 @@ impl PinBody {
                 "a request pins 1 to {KEYS_MAX} blocks, not {}",
                 self.keys.len()
             );
-            return Err(Problem::bad_request("batch_size", detail)
-                .hint("split the batch")
-                .param("keys"));
+            return Err(Problem::bad_request("batch_size", detail).param("keys"));
         }
         let service = self.service.as_deref().unwrap_or(DEFAULT_SERVICE);
         extract::check_salt(self.salt.as_deref().unwrap_or_default(), "salt")?;
-        let domain = state.cluster.domain(service, self.salt.as_deref());
+        let domain = state
+            .cluster
+            .services()
+            .domain(service, self.salt.as_deref());
         let domain = domain.map_err(|unknown| {
             Problem::not_found(unknown.code(), unknown.to_string())
                 .hint("`/v1/cluster/status` lists the services")
@@ -98,7 +99,7 @@ impl PinBody {
     responses((status = 200, description = "Each pin's owner, key, size and creation time.", body = PinsResponse)))]
 async fn pins(State(state): State<AppState>, _caller: Caller) -> JsonResponse<PinsResponse> {
     JsonResponse(PinsResponse {
-        pins: state.cluster.pins(),
+        pins: state.cluster.admin().pins(),
     })
 }
 
@@ -118,7 +119,11 @@ async fn pin(
     Json(body): Json<PinBody>,
 ) -> Result<JsonResponse<PinResponse>, Problem> {
     let (service, domain, keys) = body.resolve(&state)?;
-    let outcomes = state.cluster.pin(service, &domain, &keys, deadline).await?;
+    let outcomes = state
+        .cluster
+        .admin()
+        .pin(service, &domain, &keys, deadline)
+        .await?;
     let label = |outcome| match outcome {
         PinOutcome::Done => "pinned",
         PinOutcome::Absent => "absent",
@@ -148,6 +153,7 @@ async fn unpin(
     let (service, domain, keys) = body.resolve(&state)?;
     let unpinned = state
         .cluster
+        .admin()
         .unpin(service, &domain, &keys, deadline)
         .await?;
     tracing::info!(service, unpinned, "blocks were unpinned");

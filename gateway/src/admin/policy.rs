@@ -81,11 +81,9 @@ async fn policy(
     let next = params.next.unwrap_or(NEXT_DEFAULT);
     if next > NEXT_MAX {
         let detail = format!("at most {NEXT_MAX} blocks per shard can be listed, not {next}");
-        return Err(Problem::bad_request("next_invalid", detail)
-            .hint("request fewer blocks")
-            .param("next"));
+        return Err(Problem::bad_request("next_invalid", detail).param("next"));
     }
-    let reports = state.cluster.policies(next, deadline).await?;
+    let reports = state.cluster.cache().policies(next, deadline).await?;
     let arena_services = ArenaServices::of(&state.cluster);
     Ok(Json(PolicyResponse::new(
         &state.settings,
@@ -126,7 +124,10 @@ async fn explain(
         return Ok(Json(found));
     }
     let service = params.service.as_deref().unwrap_or(DEFAULT_SERVICE);
-    let domain = state.cluster.domain(service, params.salt.as_deref());
+    let domain = state
+        .cluster
+        .services()
+        .domain(service, params.salt.as_deref());
     let domain = domain.map_err(|unknown| {
         Problem::not_found(unknown.code(), unknown.to_string())
             .hint("`/v1/cluster/status` lists the services")
@@ -141,7 +142,8 @@ async fn explain(
     if params.kind != Some(Kind::Block) {
         let entry = state
             .cluster
-            .entry_get(&domain, params.key.as_bytes(), deadline)
+            .entries()
+            .get(&domain, params.key.as_bytes(), deadline)
             .await?;
         if let Some(entry) = entry {
             return Ok(Json(BlockStatusResponse::of_entry(
@@ -184,15 +186,11 @@ async fn evict(
     let count = body.keys.len();
     if !(1..=NEXT_MAX).contains(&count) {
         let detail = format!("a request evicts 1 to {NEXT_MAX} blocks, not {count}");
-        return Err(Problem::bad_request("batch_size", detail)
-            .hint("split the batch")
-            .param("keys"));
+        return Err(Problem::bad_request("batch_size", detail).param("keys"));
     }
     let keys: Result<Vec<BlockKey>, _> = body.keys.iter().map(|key| key.parse()).collect();
     let keys = keys.map_err(|_| {
-        Problem::bad_request("field_invalid", "a key is not 64 hexadecimal digits")
-            .hint("see /openapi.json for the fields of this route")
-            .param("keys")
+        Problem::bad_request("field_invalid", "a key is not 64 hexadecimal digits").param("keys")
     })?;
     let evicted = state.cluster.cache().evict_chosen(&keys, deadline).await?;
     Ok(Json(EvictResponse {
@@ -206,12 +204,12 @@ async fn explain_block(
     key: BlockKey,
     deadline: Deadline,
 ) -> Result<Option<BlockStatusResponse>, Problem> {
-    let Some((shard, status)) = state.cluster.explain(key, deadline).await? else {
+    let Some((shard, status)) = state.cluster.cache().explain(key, deadline).await? else {
         return Ok(None);
     };
     let mut response =
         BlockStatusResponse::of_block(&ArenaServices::of(&state.cluster), shard, &status);
-    let parts = state.cluster.chain_parts(key, deadline).await?;
+    let parts = state.cluster.admin().chain_parts(key, deadline).await?;
     response.chain = parts.into_iter().map(Into::into).collect();
     Ok(Some(response))
 }
@@ -223,8 +221,5 @@ fn not_found(service: &str, kind: Option<Kind>) -> Problem {
         None => "no block on this node and no entry",
     };
     let detail = format!("there is {what} with that key or name in `{service}`");
-    Problem::not_found("explain_missing", detail)
-        .hint("ask the node that holds the block, whose `/v1/policy` lists keys; give a name together with its service and salt")
-        .param("key")
-        .documented_as("E002")
+    Problem::not_found("explain_missing", detail).param("key")
 }

@@ -46,7 +46,6 @@ struct PromptChange {
 
 fn not_found() -> Problem {
     Problem::not_found("prompt_not_found", "no node retains a prompt with this id")
-        .hint("`ultrakv prompts list` shows the ids")
 }
 
 fn parse_id(id: &str) -> Result<u64, Problem> {
@@ -141,8 +140,7 @@ async fn trace(
         let detail = format!(
             "a trace takes 1 to {TRACE_SECONDS_MAX} seconds, and needs cache.explain_misses"
         );
-        return Err(Problem::bad_request("query_invalid", detail)
-            .hint("see /openapi.json for the parameters of this route"));
+        return Err(Problem::bad_request("query_invalid", detail));
     }
     let seed: [u8; 16] = Entropy::machine()
         .draw()

@@ -55,7 +55,7 @@ async fn quotas(
     _caller: Caller,
     ResponseDeadline(deadline): ResponseDeadline,
 ) -> Result<JsonResponse<QuotasResponse>, Problem> {
-    let services = state.cluster.service_uses(deadline).await?;
+    let services = state.cluster.admin().service_uses(deadline).await?;
     Ok(JsonResponse(QuotasResponse { services }))
 }
 
@@ -85,9 +85,12 @@ async fn set_quota(
     };
     check_parts(&state, &service, &quota)?;
     let cluster = &state.cluster;
-    cluster.quota_set(&service, Some(quota), deadline).await?;
+    cluster
+        .admin()
+        .quota_set(&service, Some(quota), deadline)
+        .await?;
     tracing::info!(service, ?quota, "a quota was set");
-    let services = cluster.service_uses(deadline).await?;
+    let services = cluster.admin().service_uses(deadline).await?;
     Ok(JsonResponse(QuotasResponse { services }))
 }
 
@@ -106,9 +109,9 @@ async fn remove_quota(
     ResponseDeadline(deadline): ResponseDeadline,
 ) -> Result<JsonResponse<QuotasResponse>, Problem> {
     let cluster = &state.cluster;
-    cluster.quota_set(&service, None, deadline).await?;
+    cluster.admin().quota_set(&service, None, deadline).await?;
     tracing::info!(service, "a quota was removed");
-    let services = cluster.service_uses(deadline).await?;
+    let services = cluster.admin().service_uses(deadline).await?;
     Ok(JsonResponse(QuotasResponse { services }))
 }
 
@@ -143,9 +146,14 @@ fn check_parts(state: &AppState, service: &str, quota: &QuotaRecord) -> Result<(
         return Ok(());
     };
     let info = engine.info();
-    let parts = state.cluster.quota_parts();
+    let parts = state.cluster.admin().quota_parts();
     let page_bytes = u64::from(state.settings.cache.page_bytes).max(1);
-    let payload_bytes = match state.cluster.storage(service).map(|it| it.encoding()) {
+    let payload_bytes = match state
+        .cluster
+        .services()
+        .storage(service)
+        .map(|it| it.encoding())
+    {
         None | Some(BlockEncoding::Raw | BlockEncoding::Late { .. }) => info.block_bytes,
         // A block's encoded size is known only when it is stored.
         Some(BlockEncoding::Exact { .. } | BlockEncoding::Lossy { .. }) => 1,
@@ -163,11 +171,7 @@ fn check_parts(state: &AppState, service: &str, quota: &QuotaRecord) -> Result<(
             let detail = format!(
                 "{field} must be 0 or at least {least}: a block takes {block}, and the quota is split equally among {parts} nodes"
             );
-            return Err(
-                Problem::new(StatusCode::CONFLICT, "quota_too_small", detail)
-                    .hint("raise the quota to the stated minimum")
-                    .param(field),
-            );
+            return Err(Problem::new(StatusCode::CONFLICT, "quota_too_small", detail).param(field));
         }
     }
     Ok(())

@@ -143,9 +143,7 @@ fn in_bounds(param: &'static str, value: u32, max: u32) -> Result<(), Problem> {
         return Ok(());
     }
     let detail = format!("{param} must be 1 to {max}, not {value}");
-    Err(Problem::bad_request("value_out_of_range", detail)
-        .hint("send a smaller test")
-        .param(param))
+    Err(Problem::bad_request("value_out_of_range", detail).param(param))
 }
 
 /// Sends one request. Equal numbers produce identical requests.
@@ -157,7 +155,7 @@ async fn run(
     deadline: Deadline,
 ) -> Result<ProcessOutcome, ProcessError> {
     let request = ProcessRequest {
-        door: InferenceApi::Process,
+        api: InferenceApi::Process,
         prompt: Prompt::Text(format!("{PREFIX}Request {number}.")),
         sampling: Sampling {
             tokens_max: Some(TOKENS_MAX),

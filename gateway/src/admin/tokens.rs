@@ -99,7 +99,7 @@ struct TokensResponse {
 #[utoipa::path(get, path = "/v1/tokens", tag = "tokens",
     responses((status = 200, description = "Names, scopes and expiry times.", body = TokensResponse)))]
 async fn list(State(state): State<AppState>, _caller: Caller) -> JsonResponse<TokensResponse> {
-    let tokens = state.cluster.tokens();
+    let tokens = state.cluster.admin().tokens();
     let tokens = tokens.iter();
     let mut tokens: Vec<TokenResponse> = tokens
         .map(|(digest, record)| describe(&state, digest, record))
@@ -125,19 +125,19 @@ async fn create(
     let grant = body.grant(&state)?;
     if state
         .cluster
+        .admin()
         .tokens()
         .values()
         .any(|record| record.name == grant.name)
     {
         let detail = format!("a token named {} already exists", grant.name);
-        return Err(Problem::new(StatusCode::CONFLICT, "token_exists", detail)
-            .hint("revoke it first, or choose another name: both tokens can be valid during a rotation")
-            .param("name"));
+        return Err(Problem::new(StatusCode::CONFLICT, "token_exists", detail).param("name"));
     }
     let token = generate_token()?;
     let digest = TokenDigest(tokens::digest(&token));
     state
         .cluster
+        .admin()
         .token_set(digest, grant.clone(), deadline)
         .await?;
     tracing::info!(name = grant.name, by = %caller.identity, "a token was created");
@@ -174,7 +174,7 @@ async fn revoke(
     Path(named): Path<String>,
     ResponseDeadline(deadline): ResponseDeadline,
 ) -> Result<JsonResponse<TokenResponse>, Problem> {
-    let tokens = state.cluster.tokens();
+    let tokens = state.cluster.admin().tokens();
     let mut matching = tokens
         .iter()
         .filter(|(digest, record)| record.name == named || id(digest) == named);
@@ -182,20 +182,24 @@ async fn revoke(
         (Some(found), None) => found,
         (Some(_), Some(_)) => {
             let detail = "several tokens have this name";
-            return Err(
-                Problem::new(StatusCode::CONFLICT, "token_ambiguous", detail)
-                    .hint("use the token's id; /v1/tokens lists the ids"),
-            );
+            return Err(Problem::new(
+                StatusCode::CONFLICT,
+                "token_ambiguous",
+                detail,
+            ));
         }
         (None, _) => {
             // An earlier request may have revoked it, and failed to save that.
-            state.cluster.save_changes(deadline).await?;
+            state.cluster.admin().save_changes(deadline).await?;
             let detail = "no token has this name or id";
-            return Err(Problem::not_found("no_such_token", detail)
-                .hint("see /v1/tokens for the list; to revoke a token from the token file, delete its line"));
+            return Err(Problem::not_found("no_such_token", detail));
         }
     };
-    state.cluster.token_remove(*digest, deadline).await?;
+    state
+        .cluster
+        .admin()
+        .token_remove(*digest, deadline)
+        .await?;
     tracing::info!(name = record.name, by = %caller.identity, "a token was revoked");
     Ok(JsonResponse(describe(&state, digest, record)))
 }
@@ -207,9 +211,7 @@ impl TokenBody {
         if !(1..=NAME_CHARS_MAX).contains(&self.name.len()) || !self.name.chars().all(plain) {
             let detail =
                 format!("a token's name is 1 to {NAME_CHARS_MAX} letters, digits, `.`, `-` or `_`");
-            return Err(Problem::bad_request("token_name", detail)
-                .hint("use a name such as ci or bul-2026")
-                .param("name"));
+            return Err(Problem::bad_request("token_name", detail).param("name"));
         }
         if !(1..=SCOPES_MAX).contains(&self.scopes.len()) {
             let detail = format!("a token must have 1 to {SCOPES_MAX} scopes");
@@ -228,9 +230,7 @@ impl TokenBody {
                 _ => return Ok(item.to_string()),
             };
             let detail = format!("the service {} is not configured", scope.service());
-            Err(Problem::bad_request("service_unknown", detail)
-                .hint("add it under services in the configuration, or use a configured service")
-                .param("scopes"))
+            Err(Problem::bad_request("service_unknown", detail).param("scopes"))
         };
         let scopes = self.scopes.iter().map(scope).collect::<Result<_, _>>()?;
         if self.expires_in_seconds == Some(0) {

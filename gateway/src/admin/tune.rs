@@ -87,7 +87,11 @@ async fn strategy_set(
         );
     }
     let order = strategy.map(|strategy| (strategy, options));
-    state.cluster.set_strategy(&name, order, deadline).await?;
+    state
+        .cluster
+        .admin()
+        .set_strategy(&name, order, deadline)
+        .await?;
     tracing::info!(service = name, ?order, "a strategy was set");
     Ok(JsonResponse(StrategyResponse::of(&state, name)))
 }
@@ -118,9 +122,9 @@ async fn budget(
     _caller: Caller,
     ResponseDeadline(deadline): ResponseDeadline,
 ) -> Result<JsonResponse<BudgetResponse>, Problem> {
-    let shards = state.cluster.stats(deadline).await?;
+    let shards = state.cluster.cache().stats(deadline).await?;
     Ok(JsonResponse(BudgetResponse::new(
-        &state.cluster.budget(),
+        &state.cluster.cache().budget(),
         &shards,
     )))
 }
@@ -145,15 +149,15 @@ async fn budget_set(
     ResponseDeadline(deadline): ResponseDeadline,
     Json(body): Json<BudgetBody>,
 ) -> Result<JsonResponse<BudgetResponse>, Problem> {
-    let budget = body.change(state.cluster.budget());
-    let is_settled = state.cluster.set_budget(budget, deadline).await?;
+    let budget = body.change(state.cluster.cache().budget());
+    let is_settled = state.cluster.cache().set_budget(budget, deadline).await?;
     tracing::info!(
         bytes = budget.bytes_max,
         tokens = budget.tokens_max,
         is_settled,
         "the budget was changed"
     );
-    let shards = state.cluster.stats(deadline).await?;
+    let shards = state.cluster.cache().stats(deadline).await?;
     Ok(JsonResponse(BudgetResponse::new(&budget, &shards)))
 }
 
@@ -183,14 +187,14 @@ async fn policy_set(
             &names.collect::<Vec<_>>(),
         )
     })?;
-    let blocks = state.cluster.set_policy(policy, deadline).await?;
+    let blocks = state.cluster.cache().set_policy(policy, deadline).await?;
     let policy = policy.descriptor().name;
     tracing::info!(policy, blocks, "the eviction policy was changed");
     Ok(JsonResponse(PolicyChanged { policy, blocks }))
 }
 
 fn check_service(state: &AppState, service: &str) -> Result<(), Problem> {
-    let found = state.cluster.domain(service, None);
+    let found = state.cluster.services().domain(service, None);
     found.map(drop).map_err(|unknown| {
         Problem::not_found(unknown.code(), unknown.to_string())
             .hint("`/v1/cluster/status` lists the services")

@@ -126,12 +126,14 @@ impl Backups {
         let (bytes, chunks) = match with_blocks {
             true => {
                 self.cluster
-                    .export_through(self.spool_folder(), service, Some(kv))
+                    .archives()
+                    .export(self.spool_folder(), service, Some(kv))
                     .await?
             }
             false => (
                 0,
                 self.cluster
+                    .archives()
                     .export_without_blocks(service, Some(kv))
                     .await?,
             ),
@@ -202,7 +204,10 @@ impl Backups {
         let mut chunks = running.meter("verifying", bytes, chunks);
         let verifier = Verifier::at(self.cluster.clock().unix().0);
         let summary = copy(&mut chunks, &mut spool, verifier).await?;
-        self.cluster.check_fit(&summary, service.as_deref()).await?;
+        self.cluster
+            .archives()
+            .check_fit(&summary, service.as_deref())
+            .await?;
         spool.rewind().await?;
         let chunks = running.meter("restoring", summary.bytes, file_chunks(spool));
         let cluster = self.cluster.clone();
@@ -210,7 +215,8 @@ impl Backups {
         // In a task of its own, so that a caller that disconnects does not leave it half done.
         let restore = tokio::spawn(async move {
             let restored = cluster
-                .restore_through(&folder, chunks, service.as_deref(), summary.blocks > 0)
+                .archives()
+                .restore(&folder, chunks, service.as_deref(), summary.blocks > 0)
                 .await;
             match &restored {
                 Ok(report) => tracing::info!(?report, "a backup was restored"),

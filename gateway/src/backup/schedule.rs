@@ -36,7 +36,7 @@ async fn run(backups: &Backups) {
     loop {
         tokio::time::sleep(interval.min(CHECK_EVERY)).await;
         let mut failure = None;
-        if backups.cluster.is_leader() {
+        if backups.cluster.admin().is_leader() {
             failure = back_up_if_due(backups, interval).await.err();
         }
         let failure = failure.filter(|error| *error != BackupError::Running);

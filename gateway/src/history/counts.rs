@@ -27,7 +27,7 @@ pub(super) const TASKS_FAILED: &str = "tasks_failed";
 /// Reads the node's counters. `metrics` is the recorder's output.
 pub(super) async fn read(sources: &StatsSources, metrics: &str) -> Counts {
     let process = sources.processor.stats();
-    let blocks = sources.cluster.blocks().traffic();
+    let blocks = sources.cluster.blocks().traffic().totals();
     let totals = [
         (
             "request_hits",
@@ -70,7 +70,7 @@ fn add_buckets(counts: &mut Counts, family: &str, histogram: &Histogram) {
 }
 
 fn add_engines(counts: &mut Counts, sources: &StatsSources, metrics: &str) {
-    for model in sources.cluster.model_lookups() {
+    for model in sources.cluster.admin().model_lookups() {
         add(counts, ENGINE_HIT_TOKENS.to_owned(), model.hit_tokens);
         add(counts, ENGINE_MISSED_TOKENS.to_owned(), model.missed_tokens);
     }

@@ -1,6 +1,7 @@
 //! Test fixture: a one-shard node that serves a tiny model, and request helpers.
 
 use std::time::Duration;
+use ultrakv_cluster::storage::Folders;
 
 use metrics_exporter_prometheus::PrometheusBuilder;
 use reqwest::{RequestBuilder, StatusCode};
@@ -63,7 +64,7 @@ pub(super) async fn serve(change: impl FnOnce(&mut Settings)) -> Fixture {
     let plan = NodePlan::from_settings(&settings.cache).expect("a registered policy");
     let node = Node::start(plan).await.expect("a node");
     let plan = ClusterPlan::from_settings(&settings, "0.0.0-test");
-    let cluster = ClusterHandle::start(plan, &node)
+    let cluster = ClusterHandle::start(plan, Folders::default(), &node)
         .await
         .expect("a cluster of one");
     let recorded = PrometheusBuilder::new().build_recorder().handle();

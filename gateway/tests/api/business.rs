@@ -328,7 +328,7 @@ async fn integration_system_lists_other_systems_and_forwards_requests() {
 #[tokio::test]
 async fn service_actor_crash_affects_no_other_service() {
     let fixture = fixture().await;
-    let actors = fixture.cluster().actors();
+    let actors = fixture.cluster().admin().actors();
     let mut paths = actors.into_iter().map(|actor| actor.path);
     let path = paths.find(|path| path.ends_with("/gamma_app"));
     assert!(fixture.kill(&path.expect("each service has an actor")));

@@ -68,7 +68,7 @@ async fn generate(fixture: &Fixture, service: &str) -> (String, u64) {
 
 /// Returns the K/V of the text's whole blocks, as a reader of the service gets them.
 async fn kv_blocks(fixture: &Fixture, service: &str) -> Vec<Vec<u8>> {
-    let domain = fixture.cluster().numbers_domain(service, None);
+    let domain = fixture.cluster().services().numbers_domain(service, None);
     let domain = domain.expect("a service");
     let tokens = fixture.engine().encode(&text()).expect("tokens");
     let chain = KeySpace::new(&domain.effective, &fixture.engine().key_inputs()).chain(&tokens);
@@ -76,15 +76,27 @@ async fn kv_blocks(fixture: &Fixture, service: &str) -> Vec<Vec<u8>> {
     let found = fixture
         .cluster()
         .blocks()
-        .read_prefix(&domain, &chain, deadline)
+        .read(ultrakv_cluster::block::ReadRequest::prefix(
+            &domain, &chain, deadline,
+        ))
+        .all()
         .await;
     let found = found.expect("an answer");
-    found.iter().map(|block| block.payload.to_vec()).collect()
+    found
+        .into_iter()
+        .flatten()
+        .map(|block| block.extents.concat())
+        .collect()
 }
 
 async fn used_bytes(fixture: &Fixture) -> u64 {
     let deadline = fixture.cluster().clock().deadline(Duration::from_secs(60));
-    let reports = fixture.cluster().stats(deadline).await.expect("figures");
+    let reports = fixture
+        .cluster()
+        .cache()
+        .stats(deadline)
+        .await
+        .expect("figures");
     reports.iter().map(|report| report.stats.usage.bytes).sum()
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
+use ultrakv_cluster::storage::Folders;
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use reqwest::{Client, Method, RequestBuilder, Response};
@@ -129,7 +130,7 @@ impl Fixture {
         let plan = NodePlan::from_settings(&settings.cache).expect("a registered policy");
         let node = Node::start(plan).await.expect("a node");
         let plan = ClusterPlan::from_settings(&settings, "test");
-        let cluster = ClusterHandle::start(plan, &node)
+        let cluster = ClusterHandle::start(plan, Folders::default(), &node)
             .await
             .expect("a cluster of one");
         let options = EngineOptions {
@@ -138,7 +139,7 @@ impl Fixture {
             ..EngineOptions::default()
         };
         let engine = Engine::load_reference(model, &options).expect("a small model");
-        let node_id = cluster.status().node_id;
+        let node_id = cluster.admin().status().node_id;
         let parts = GatewayParts {
             node: node.clone(),
             cluster: cluster.clone(),

@@ -64,6 +64,7 @@ async fn signed_request_is_accepted_once_and_only_unaltered() {
     let by = fixture.cluster().clock().deadline(Duration::from_secs(60));
     fixture
         .cluster()
+        .admin()
         .purge("default", by)
         .await
         .expect("purged");

@@ -62,7 +62,12 @@ async fn line_with(stream: &mut BufReader<TcpStream>, part: &str) -> String {
 /// The sums over all shards of the bytes in use and of the budgets.
 async fn shards(fixture: &Fixture) -> (u64, u64) {
     let deadline = fixture.cluster().clock().deadline(Duration::from_secs(30));
-    let reports = fixture.cluster().stats(deadline).await.expect("reports");
+    let reports = fixture
+        .cluster()
+        .cache()
+        .stats(deadline)
+        .await
+        .expect("reports");
     reports.iter().fold((0, 0), |(used, sum), report| {
         let budget = report.budget.bytes_max;
         (used + report.stats.usage.bytes, sum + budget)

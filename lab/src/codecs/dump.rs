@@ -123,11 +123,6 @@ impl DumpError {
             Self::Length { .. } => "dump_length",
         }
     }
-
-    /// Returns a suggested fix.
-    pub const fn hint(&self) -> &'static str {
-        "specify a directory with shape.json, keys.bin, values.bin and queries.bin; docs/reference/formats.md describes their layout"
-    }
 }
 
 #[cfg(test)]

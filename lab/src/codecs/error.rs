@@ -64,21 +64,4 @@ impl CodecsError {
             Self::Write { .. } => "codecs_write",
         }
     }
-
-    /// Returns a suggested fix.
-    pub fn hint(&self) -> &'static str {
-        match self {
-            Self::Shape | Self::Blocks(_) => {
-                "use at most 65 535 heads and dimensions, and keep heads x tokens x dimensions at or below one billion"
-            }
-            Self::Dump(error) => error.hint(),
-            Self::Text(error) => error.hint(),
-            Self::Model(error) => error.hint(),
-            Self::Read(error) => error.hint(),
-            Self::Picture(_) | Self::Json(_) => {
-                "run without the chart or the JSON output, and report this bug"
-            }
-            Self::Write { .. } => "specify a file in an existing, writable directory",
-        }
-    }
 }

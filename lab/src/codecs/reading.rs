@@ -269,7 +269,7 @@ impl QuerySampler {
 pub enum ReadError {
     /// The text is too short: it needs one block to store, and as many tokens after it to predict.
     #[error(
-        "only {tokens} tokens of the text are usable, but {wanted} are needed: two blocks of {block_tokens} and one more token"
+        "only {tokens} tokens of the text are usable, but {wanted} are needed: two blocks of {block_tokens} and one more token; see --text-tokens and --block-tokens"
     )]
     Short {
         /// Usable tokens, after applying the given limit and the model's context length.
@@ -302,19 +302,6 @@ impl ReadError {
             Self::Begin(error) => error.code(),
             Self::Restore(error) => error.code(),
             Self::Compute(error) => error.code(),
-        }
-    }
-
-    /// Returns a suggested fix.
-    pub fn hint(&self) -> &'static str {
-        match self {
-            Self::Short { .. } => {
-                "use a longer text, a larger --text-tokens or a smaller --block-tokens"
-            }
-            Self::Tokenize(error) => error.hint(),
-            Self::Begin(error) => error.hint(),
-            Self::Restore(error) => error.hint(),
-            Self::Compute(error) => error.hint(),
         }
     }
 }

@@ -78,17 +78,6 @@ impl TextError {
             Self::Encoding { .. } => "text_not_utf8",
         }
     }
-
-    /// Returns a suggested fix.
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Read { .. } => "specify a readable text file",
-            Self::Large { .. } => {
-                "use an excerpt: only as much is read as fits in the model's context"
-            }
-            Self::Encoding { .. } => "use plain text encoded as UTF-8",
-        }
-    }
 }
 
 #[cfg(test)]

@@ -90,11 +90,6 @@ impl GenerateError {
     pub const fn code(&self) -> &'static str {
         "trace_unwritable"
     }
-
-    /// Returns a suggested fix.
-    pub const fn hint(&self) -> &'static str {
-        "specify a file in an existing, writable directory"
-    }
 }
 
 #[cfg(test)]

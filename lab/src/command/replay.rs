@@ -223,16 +223,6 @@ impl ReplayError {
             Self::Write { .. } => "picture_unwritable",
         }
     }
-
-    /// Returns a suggested fix.
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Open { .. } => "specify an existing, readable file, or `-`",
-            Self::Trace { source, .. } => source.hint(),
-            Self::Report(error) => error.hint(),
-            Self::Write { .. } => "specify a file in an existing, writable directory",
-        }
-    }
 }
 
 #[cfg(test)]

@@ -82,20 +82,6 @@ impl TraceError {
             Self::Empty => "trace_empty",
         }
     }
-
-    /// Returns a suggested fix.
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Io { .. } => "check that the file exists and is readable",
-            Self::Malformed { .. } => {
-                "correct that line or, if the file has another format, use --from mooncake, csv or ultrakv"
-            }
-            Self::NotChained { .. } => {
-                "renumber the ids: each must identify its block and all blocks before it"
-            }
-            Self::Empty => "specify a file with at least one request",
-        }
-    }
 }
 
 #[derive(Deserialize)]

@@ -48,17 +48,6 @@ impl BeginError {
             Self::BadOption { .. } => "sampling_bad_option",
         }
     }
-
-    /// Returns a suggested fix.
-    #[must_use]
-    pub fn hint(&self) -> &'static str {
-        match self {
-            Self::Empty => "send a prompt with at least one character",
-            Self::PromptTooLong { .. } => "shorten the prompt; it is never truncated silently",
-            Self::UnknownToken(error) => error.hint(),
-            Self::BadOption { .. } => "choose a value in the stated range",
-        }
-    }
 }
 
 /// Why blocks were not restored.
@@ -86,15 +75,6 @@ impl RestoreError {
         match self {
             Self::Late => "restore_late",
             Self::WrongSize { .. } => "restore_wrong_size",
-        }
-    }
-
-    /// Returns a suggested fix.
-    #[must_use]
-    pub fn hint(&self) -> &'static str {
-        match self {
-            Self::Late => "restore right after begin, once",
-            Self::WrongSize { .. } => "restore only blocks stored under this engine's key inputs",
         }
     }
 }
@@ -129,17 +109,6 @@ impl ComputeError {
             Self::NoToken => "generation_no_token",
             Self::Tensors(_) => "generation_tensors",
             Self::Text(_) => "generation_text",
-        }
-    }
-
-    /// Returns a suggested fix.
-    #[must_use]
-    pub fn hint(&self) -> &'static str {
-        match self {
-            Self::NotReady => "call prefill until it is done",
-            Self::Finished => "begin another generation",
-            Self::NoToken | Self::Tensors(_) => "report this with the model's name and the prompt",
-            Self::Text(error) => error.hint(),
         }
     }
 }

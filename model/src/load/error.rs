@@ -193,49 +193,4 @@ impl LoadError {
             Self::Tensors { .. } => "model_tensors",
         }
     }
-
-    /// Returns a suggested fix.
-    #[must_use]
-    pub fn hint(&self) -> &'static str {
-        match self {
-            Self::Unreadable { .. } => {
-                "specify a readable Hugging Face model directory with config.json, safetensors and tokenizer.json"
-            }
-            Self::TooLarge { .. } => "check that the file's content matches its name",
-            Self::BadJson { .. } => {
-                "download the file again, or fix it at the reported line and column"
-            }
-            Self::MissingField { .. } => "use the config.json that came with the weights",
-            Self::BadField { .. } => "use the config.json that came with the weights, unedited",
-            Self::UnsupportedArchitecture { .. } => {
-                "use a Llama, Mistral, Qwen2 or Qwen3 checkpoint with dense layers"
-            }
-            Self::UnsupportedRope { .. } => {
-                "use a checkpoint whose rope_type is default, linear, llama3 or yarn over whole heads"
-            }
-            Self::BadIndex { .. } => {
-                "download model.safetensors.index.json again, with every shard that it lists"
-            }
-            Self::BadWeights { .. } => "download the file again: it is truncated or corrupt",
-            Self::NoWeights { .. } => {
-                "put safetensors into the folder; pickled .bin weights are not read"
-            }
-            Self::MissingTensor { .. } | Self::WrongShape { .. } => {
-                "use config.json and weights from the same checkpoint"
-            }
-            Self::WrongDtype { .. } => {
-                "use weights stored as F32, F16 or BF16; quantized checkpoints are not read"
-            }
-            Self::NotFinite { .. } => {
-                "download the weights again; a checkpoint with non-finite values is unusable"
-            }
-            Self::BadTokenizer { .. } => "use the tokenizer.json of the same checkpoint",
-            Self::BadTemplate { .. } => {
-                "use the chat template of the same checkpoint, or remove it and use completions"
-            }
-            Self::BadOption { .. } => "choose a value in the stated range",
-            Self::Threads { .. } => "use fewer threads, or raise the process limit",
-            Self::Tensors { .. } => "report this with the model's config.json",
-        }
-    }
 }

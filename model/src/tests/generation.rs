@@ -2,6 +2,7 @@
 
 use std::assert_matches;
 use std::path::Path;
+use ultrakv_base::errors;
 
 use crate::{
     BeginError, ChatMessage, ChatOptions, ComputeError, Engine, EngineOptions, Finish, ModelSource,
@@ -190,7 +191,7 @@ fn invalid_requests_fail_to_begin_with_a_reason() {
     ] {
         let error = begin(&[65], bad.clone());
         assert_eq!(error.code(), "sampling_bad_option", "{bad:?}");
-        assert!(!error.hint().is_empty() && error.to_string().len() < 200);
+        assert!(!errors::hint(error.code()).is_empty() && error.to_string().len() < 200);
     }
     let longest = SamplingOptions {
         tokens_max: usize::MAX,

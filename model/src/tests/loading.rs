@@ -1,6 +1,7 @@
 //! Tests that every defect in a model directory causes an error that names it, and never a panic.
 
 use std::path::{Path, PathBuf};
+use ultrakv_base::errors;
 
 use crate::config::DecoderConfig;
 use crate::{Engine, EngineOptions, LoadError, ModelSource, ReferenceConfig, files};
@@ -38,7 +39,7 @@ impl Folder {
     /// Returns the load error, and checks that it has a code, a hint and a one-line message.
     fn error(&self) -> LoadError {
         let error = self.load().unwrap_err();
-        assert!(error.code().starts_with("model_") && !error.hint().is_empty());
+        assert!(error.code().starts_with("model_") && !errors::hint(error.code()).is_empty());
         assert!(!error.to_string().contains('\n'), "{error}");
         error
     }
@@ -530,7 +531,7 @@ proptest! {
         bytes[at.index(end)] = byte;
         std::fs::write(folder.path(file), bytes).unwrap();
         match folder.load() {
-            Err(error) => prop_assert!(!error.to_string().is_empty() && !error.hint().is_empty()),
+            Err(error) => prop_assert!(!error.to_string().is_empty() && !errors::hint(error.code()).is_empty()),
             Ok(engine) => {
                 drop(engine.encode("Gr\u{f6}\u{df}e <s>").map(|tokens| engine.decode(&tokens)));
             }

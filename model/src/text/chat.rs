@@ -84,19 +84,6 @@ impl ChatError {
             Self::Failed { .. } => "chat_template_failed",
         }
     }
-
-    /// Returns a suggested fix.
-    #[must_use]
-    pub fn hint(&self) -> &'static str {
-        match self {
-            Self::Empty => "send at least one message",
-            Self::NoTemplate => {
-                "use completions with a plain prompt, or a model with a chat template"
-            }
-            Self::Refused { .. } => "order the roles as the model's chat template requires",
-            Self::Failed { .. } => "check that the chat template belongs to the model",
-        }
-    }
 }
 
 /// A model's chat format.

@@ -46,15 +46,6 @@ impl TokenizeError {
             Self::UnknownToken { .. } => "token_unknown",
         }
     }
-
-    /// Returns a suggested fix.
-    #[must_use]
-    pub fn hint(&self) -> &'static str {
-        match self {
-            Self::Failed { .. } => "check that tokenizer.json belongs to the model",
-            Self::UnknownToken { .. } => "send tokens of this model's own vocabulary",
-        }
-    }
 }
 
 /// A model's tokenizer, chat format and end tokens.

@@ -64,9 +64,7 @@ fn failure(error: BackupError) -> Failure {
         BackupError::Location(_) => Status::Usage,
         _ => Status::Failed,
     };
-    Failure::new(status, &error)
-        .code(error.code())
-        .hint(error.hint())
+    Failure::new(status, &error).code(error.code())
 }
 
 async fn create(arguments: &TransferArguments, with_blocks: bool) -> Result<(), Failure> {

@@ -182,9 +182,7 @@ fn shown(path: &Path) -> String {
 }
 
 fn failure(error: &CertsError) -> Failure {
-    Failure::caused("creating certificates", error)
-        .code(error.code())
-        .hint(error.hint())
+    Failure::caused("creating certificates", error).code(error.code())
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ fn codecs(arguments: &CodecsArgs) -> Result<(), Failure> {
         *model = super::block_on(hub::folder(model, Part::Whole))?;
     }
     let report = codecs::run(&arguments, &mut |step| output::message(step));
-    let report = report.map_err(|error| failed("measuring", &error, error.code(), error.hint()))?;
+    let report = report.map_err(|error| failed("measuring", &error, error.code()))?;
     output::data(&report)
 }
 
@@ -37,7 +37,7 @@ fn replay(arguments: &ReplayArgs) -> Result<(), Failure> {
     let mut screen = Gauge::new(REPLAYED, "replayed");
     let report = command::replay(arguments, &mut |done, total| screen.show(done, total));
     drop(screen);
-    let report = report.map_err(|error| failed("replaying", &error, error.code(), error.hint()))?;
+    let report = report.map_err(|error| failed("replaying", &error, error.code()))?;
     output::data(&report)
 }
 
@@ -46,11 +46,11 @@ fn generate(arguments: &GenerateArgs) -> Result<(), Failure> {
         Ok(report) => output::message(&report),
         // A closed pipe, as in `ultrakv lab generate chat | head`, is not a failure.
         Err(error) if error.source.kind() == io::ErrorKind::BrokenPipe => {}
-        Err(error) => return Err(failed("generating", &error, error.code(), error.hint())),
+        Err(error) => return Err(failed("generating", &error, error.code())),
     }
     Ok(())
 }
 
-fn failed(doing: &str, error: &dyn std::error::Error, code: &str, hint: &str) -> Failure {
-    Failure::caused(doing, error).code(code).hint(hint)
+fn failed(doing: &str, error: &dyn std::error::Error, code: &str) -> Failure {
+    Failure::caused(doing, error).code(code)
 }

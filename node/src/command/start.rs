@@ -49,7 +49,7 @@ fn log_bad_settings(arguments: &StartArguments, failure: Failure) -> Failure {
 fn run_node(arguments: &StartArguments, loaded: Loaded) -> Result<(), Failure> {
     // A shell's usual 1 024 files are fewer than `limits.connections_max`.
     raise_limit(Resource::Nofile);
-    if loaded.settings.hardware().rdma {
+    if loaded.settings.hardware.rdma {
         raise_limit(Resource::Memlock);
     }
     memory::limit_buffers(loaded.settings.cache.bytes_max);
@@ -90,10 +90,10 @@ async fn serve(arguments: &StartArguments, loaded: Loaded) -> Result<(), Failure
         hand_over: loaded.settings.limits.drain_timeout,
         finish: loaded.settings.limits.shutdown_timeout,
     };
-    let is_numa_aware = loaded.settings.hardware().numa;
+    let is_numa_aware = loaded.settings.hardware.numa;
     let sealed_folder = loaded
         .settings
-        .lifecycle()
+        .lifecycle
         .memory_path
         .clone()
         .filter(|it| MemoryFolder::is_sealed(it));
@@ -158,11 +158,11 @@ async fn wait_for_stop(
         reason = running.node.stopped() => Err(actors_stopped(reason)),
         error = running.cluster.refused() => {
             let failure = Failure::caused("joining the cluster", &error);
-            Err(failure.code(error.code()).hint(error.hint()))
+            Err(failure.code(error.code()))
         }
         error = running.cluster.failed() => {
             let failure = Failure::caused("running as a cluster member", &error);
-            Err(failure.code(error.code()).hint(error.hint()))
+            Err(failure.code(error.code()))
         }
     }
 }
@@ -183,9 +183,9 @@ fn announce(arguments: &StartArguments, running: &Running) -> Result<(), Failure
     } = running;
     let pid = std::process::id();
     let node_id = cluster.node_id();
-    let cluster_addresses = cluster.lanes();
+    let cluster_addresses = cluster.peers().transport_addresses();
     tracing::info!(http = %gateway.http(), admin = %gateway.admin(), pid, %node_id, "ready");
-    let failover = cluster.status().failover;
+    let failover = cluster.admin().status().failover;
     if !failover.promised {
         tracing::info!(why = failover.detail, "failover is not guaranteed");
     }

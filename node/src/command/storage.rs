@@ -33,7 +33,7 @@ pub(super) async fn run(command: &StorageCommand) -> Result<(), Failure> {
             })
         }
         FreeMemory(_) => {
-            let Some(path) = &settings.lifecycle().memory_path else {
+            let Some(path) = &settings.lifecycle.memory_path else {
                 let failure = Failure::new(Status::Usage, "the settings have no cache.memory_path");
                 return Err(failure
                     .code("memory_path_unset")
@@ -61,9 +61,7 @@ pub(super) async fn run(command: &StorageCommand) -> Result<(), Failure> {
 }
 
 fn failure(error: StorageError) -> Failure {
-    Failure::caused("using the node's folders", &error)
-        .code(error.code())
-        .hint(error.hint())
+    Failure::caused("using the node's folders", &error).code(error.code())
 }
 
 fn row(name: &str, value: impl ToString) -> Vec<String> {

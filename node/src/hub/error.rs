@@ -96,49 +96,6 @@ impl HubError {
             Self::Model(error) => error.code(),
         }
     }
-
-    /// Advice on how to fix the error.
-    fn hint(&self) -> &'static str {
-        match self {
-            Self::Endpoint => {
-                "set it to the hub's URL, such as https://huggingface.co, or unset it"
-            }
-            Self::Client(_) => {
-                "install the system's CA certificates (Debian: ca-certificates), or set SSL_CERT_FILE"
-            }
-            Self::Unreachable { .. } => {
-                "try again: the download resumes. Without a network, run `ultrakv model pull` elsewhere and copy the cache here"
-            }
-            Self::Offline { .. } => {
-                "unset HF_HUB_OFFLINE, or run `ultrakv model pull` elsewhere and copy the cache here"
-            }
-            Self::UnknownModel { .. } => {
-                "check the spelling; a private model needs a token in HF_TOKEN; write a local directory as ./path"
-            }
-            Self::UnknownRevision { .. } => {
-                "give a branch, a tag or a commit, or omit the revision for main"
-            }
-            Self::Refused { .. } => {
-                "accept the model's terms on its page, and set HF_TOKEN to a token with read access"
-            }
-            Self::MissingFile { .. } => {
-                "the engine reads config.json, tokenizer.json and safetensors; choose a model that has them"
-            }
-            Self::InvalidResponse { .. } => {
-                "check that HF_ENDPOINT, and any proxy in between, serves the Hugging Face hub API"
-            }
-            Self::Damaged { .. } => {
-                "try again; if it recurs, something between this machine and the hub is altering files"
-            }
-            Self::Cache { source, .. } if source.kind() != ErrorKind::StorageFull => {
-                "set HF_HOME to a directory that this process can write to"
-            }
-            Self::NoSpace { .. } | Self::Cache { .. } => {
-                "free disk space, or set HF_HOME to a directory with more; partial downloads are kept"
-            }
-            Self::Model(error) => error.hint(),
-        }
-    }
 }
 
 impl From<HubError> for Failure {
@@ -151,9 +108,7 @@ impl From<HubError> for Failure {
         };
         Self {
             status,
-            ..Self::caused("fetching the model", &error)
-                .code(error.code())
-                .hint(error.hint())
+            ..Self::caused("fetching the model", &error).code(error.code())
         }
     }
 }

@@ -44,18 +44,6 @@ impl AgentError {
             Self::InputsTooLong => "agent_inputs_too_long",
         }
     }
-
-    /// A suggested fix for the caller.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::InputsMissing { .. } => {
-                "provide every required input; the agent's capabilities list them"
-            }
-            Self::InputsUnknown { .. } => "provide only inputs that the agent's capabilities list",
-            Self::InputsTooLong => "shorten the inputs to 20 000 characters in total",
-        }
-    }
 }
 
 /// A prompt for the model, with the lengths of its shared prefixes.

@@ -1,6 +1,7 @@
 //! Tests of the whole agent catalogue.
 
 use std::collections::BTreeSet;
+use ultrakv_base::errors;
 
 use serde_json::{Map, Value, json};
 
@@ -125,7 +126,7 @@ fn wrong_inputs_are_named() {
     let long = "x".repeat(INPUT_CHARACTERS_MAX);
     let long = error(json!({"client": long, "needs": "y", "offer": "z"}));
     assert_eq!(
-        (long.code(), long.hint().is_empty()),
+        (long.code(), errors::hint(long.code()).is_empty()),
         ("agent_inputs_too_long", false)
     );
 }

@@ -48,18 +48,6 @@ impl AnalysisError {
             Self::OtherSignature => "signatures_differ_in_kind",
         }
     }
-
-    /// A suggested fix for the caller.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::TooShort { .. } => "send at least 10 characters",
-            Self::TooLong => "send at most 50 000 characters, or split the text and send each part",
-            Self::BadWidth { .. } => "choose 1 to 8 words per shingle; 3 is usual",
-            Self::BadThreshold { .. } => "choose a threshold from 0 to 1; 0.8 is usual",
-            Self::OtherSignature => "make both signatures with the same width and seed",
-        }
-    }
 }
 
 /// A text within bounds, in normal form C.
@@ -126,7 +114,7 @@ mod tests {
         for (raw, expected) in rows {
             let error = Text::new(raw).err();
             assert_eq!(error.as_ref().map(AnalysisError::code), expected, "{raw}");
-            assert!(error.is_none_or(|error| !error.hint().is_empty()));
+            assert!(error.is_none_or(|error| !ultrakv_base::errors::hint(error.code()).is_empty()));
         }
         assert!(Text::new(&"ñ".repeat(TEXT_CHARACTERS_MAX)).is_ok());
         let over = "ñ".repeat(TEXT_CHARACTERS_MAX + 1);

@@ -256,10 +256,6 @@ pub struct Document {
     is_bare: bool,
 }
 
-// A picture is decoded at most once, and never changes after that.
-impl std::panic::UnwindSafe for Document {}
-impl std::panic::RefUnwindSafe for Document {}
-
 impl Document {
     /// Validates and parses a source.
     ///

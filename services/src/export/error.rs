@@ -83,29 +83,6 @@ impl ExportError {
         }
     }
 
-    /// A suggested fix for the caller.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::NoTitle => "give the document a title",
-            Self::NoContent => "give the document a section with a heading or content",
-            Self::TooLarge { .. } => "shorten it, or make several documents",
-            Self::BadColour { .. } => "write the colour as #rrggbb, for example #1a5fb4",
-            Self::BadLanguage { .. } => "write the language as es, en or es-MX",
-            Self::UnknownFormat { .. } => {
-                "choose pdf, docx, pptx, xlsx, html, markdown, rtf, txt, json or xml"
-            }
-            Self::FiguresChanged { .. } => {
-                "put a backslash before the sign that Markdown takes for markup, or set the figures apart with spaces"
-            }
-            Self::Unwritable { .. } => {
-                "the pdf fonts cover Latin, Greek, Cyrillic, Arabic and Hebrew: replace these characters, or export as html or docx"
-            }
-            Self::TooManyPages { .. } => "shorten the document, or export its parts",
-            Self::Writer { .. } => "try another format, and report this with the document",
-        }
-    }
-
     /// Truncates a caller's value for use in an error.
     pub(crate) fn truncate(given: &str) -> String {
         given.chars().take(16).collect()

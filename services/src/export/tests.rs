@@ -6,6 +6,7 @@ mod parsers;
 mod properties;
 
 use std::collections::BTreeMap;
+use ultrakv_base::errors;
 
 use self::parsers::{check_html, check_rtf, parts};
 use super::*;
@@ -366,7 +367,7 @@ fn wrong_documents_are_refused() {
     for (source, expected) in rows {
         let error = Document::read(&source).expect_err(expected);
         assert_eq!(error.code(), expected);
-        assert!(!error.hint().is_empty());
+        assert!(!errors::hint(error.code()).is_empty());
     }
     assert_eq!(Format::parse("PDF"), Ok(Format::Pdf));
     assert_eq!(Format::parse("md"), Ok(Format::Markdown));

@@ -1,6 +1,7 @@
 //! Validates a definition and turns it into a [`Workflow`], which is valid by construction.
 
 use std::collections::{BTreeMap, BTreeSet};
+use ultrakv_base::errors;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -383,7 +384,7 @@ fn check_shape(step: &StepSource, kind: StepType, found: &mut Vec<Problem>) {
             found,
             kind,
             step,
-            format!("step `{shown}`: {}", kind.hint()),
+            format!("step `{shown}`: {}", errors::hint(kind.code())),
         );
     }
     let conditions = step

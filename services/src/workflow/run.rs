@@ -164,31 +164,6 @@ impl RunError {
         let detail = format!("the run needs more than {EXECUTIONS_MAX} steps");
         Self::new("run_too_long", step, detail)
     }
-
-    /// A suggested fix for the caller.
-    #[must_use]
-    pub fn hint(&self) -> &'static str {
-        match &*self.code {
-            "step_failed" => "see the step's error; raise max_retries if the failure is transient",
-            "step_timed_out" => "raise the step's timeout, or give it less to do",
-            "expression_failed" => {
-                "correct the expression or its values; a step's output is steps.NAME.output"
-            }
-            "loop_unfinished" => {
-                "set parameters.max_iterations up to 1000, or end the loop by a condition such as loop.index < 10"
-            }
-            "step_parameters_invalid" => "a loop's only parameter is max_iterations",
-            "input_misspelt" => "correct the input's name, or leave it out",
-            "expressions_too_costly" => {
-                "use fewer and shorter expressions, or smaller variables and outputs"
-            }
-            "outputs_too_large" => {
-                "return less from steps: at most 64 KiB per step and 1 MiB per run"
-            }
-            "run_too_long" => "lower max_iterations: a run can start at most 5000 steps",
-            _ => "nest fewer parallel steps: at most 64 can run concurrently",
-        }
-    }
 }
 
 /// The execution history of a step.
@@ -450,11 +425,5 @@ impl InputsTooLarge {
     #[must_use]
     pub const fn code(self) -> &'static str {
         "workflow_inputs_too_large"
-    }
-
-    /// A suggested fix for the caller.
-    #[must_use]
-    pub const fn hint(self) -> &'static str {
-        "send smaller inputs, or have a step fetch the data"
     }
 }

@@ -7,6 +7,7 @@ mod properties;
 
 use std::assert_matches;
 use std::collections::BTreeSet;
+use ultrakv_base::errors;
 
 use serde_json::{Map, Value, json};
 
@@ -78,7 +79,7 @@ fn problems(definition: Value) -> BTreeSet<&'static str> {
     found
         .iter()
         .map(|problem| {
-            assert!(!problem.kind.hint().is_empty() && !problem.detail.is_empty());
+            assert!(!errors::hint(problem.kind.code()).is_empty() && !problem.detail.is_empty());
             assert_eq!(json!(problem.kind), json!(problem.kind.code()));
             problem.kind.code()
         })
@@ -406,7 +407,7 @@ fn attempts_are_repeated_later_and_later_then_the_run_fails() {
         (&*error.code, error.step.as_str(), error.detail.as_str()),
         ("step_failed", "a", "for good")
     );
-    assert!(!error.hint().is_empty());
+    assert!(!errors::hint(&error.code).is_empty());
     assert_eq!(
         run.records().get("a").map(|record| record.failures),
         Some(3)

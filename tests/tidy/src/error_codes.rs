@@ -1,12 +1,21 @@
-//! Compares the table of error codes in `docs/reference/errors.md`, and their Spanish texts, with the sources, which it reads as text.
+//! Compares the catalogue of errors with the sources, which it reads as text, and generates `docs/reference/errors.md` from it.
 //! Also checks that the log's warnings and errors have codes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 
 use http::StatusCode;
+use ultrakv_base::errors::{self, CATALOGUE};
 
 use crate::{assert_none, files, root, shown};
+
+const PAGE: &str = "docs/reference/errors.md";
+const TABLE_HEAD: &str = "| code | status | original | what to do |\n|---|---|---|---|\n";
+/// The folders of the product's crates.
+const PRODUCT: [&str; 12] = [
+    "actors", "cache", "cluster", "config", "disk", "gateway", "gpu", "lab", "model", "node",
+    "services", "wire",
+];
 
 /// The calls whose first string literal is an error code, with the status that they give it. `Problem::new` names its status.
 const CONSTRUCTORS: [(&str, &str); 9] = [
@@ -54,78 +63,107 @@ fn status_name(number: &str) -> Option<String> {
     Some(reason.replace(' ', "_").to_uppercase())
 }
 
-/// The codes that `code()` returns, for the types that convert into a problem.
-fn codes_of_types(sources: &str) -> Vec<&str> {
-    let blocks = sources.split("\nimpl ");
-    let methods = blocks.filter_map(|block| {
-        let (name, body) = block.split("\n}\n").next()?.split_once(" {")?;
-        let (method, _) = body.split_once("fn code(")?.1.split_once("\n    }")?;
+/// The codes that the types' `code()` returns, each with whether its type converts into a problem.
+fn codes_of_types(product: &str) -> Vec<(&str, bool)> {
+    let gateway = sources(&["gateway"]);
+    let mut codes = Vec::new();
+    for block in product.split("\nimpl ") {
+        let Some((name, body)) = block
+            .split("\n}\n")
+            .next()
+            .and_then(|it| it.split_once(" {"))
+        else {
+            continue;
+        };
+        let Some((_, method)) = body.split_once("fn code(") else {
+            continue;
+        };
+        // Such a type has hints of its own.
+        if body.contains("fn hint(") {
+            continue;
+        }
         let conversion = format!("From<{name}> for Problem");
-        (body.contains("fn problem(") || sources.contains(&conversion)).then_some(method)
-    });
-    let literals = methods.flat_map(|method| method.split('"').skip(1).step_by(2));
-    literals.collect()
+        let is_problem = body.contains("fn problem(") || gateway.contains(&conversion);
+        let method = method.split("\n    }").next().unwrap_or_default();
+        let literals = method.split('"').skip(1).step_by(2);
+        codes.extend(literals.map(|code| (code, is_problem)));
+    }
+    codes
 }
 
 #[test]
-fn error_codes_are_documented_and_translated() {
-    let read = |file: &str| fs::read_to_string(root().join(file)).expect("the file is readable");
-    let page = read("docs/reference/errors.md");
-    let spanish = read("gateway/core/src/problem/spanish.txt");
-    let rows = page.lines().filter_map(|line| {
-        let (code, cells) = line.strip_prefix("| `")?.split_once("` | ")?;
-        let mut cells = cells.strip_suffix(" |")?.split(" | ");
-        Some((code, (cells.next()?, cells.last()?)))
-    });
-    let documented: BTreeMap<&str, (&str, &str)> = rows.collect();
-    let lines = spanish.lines().filter_map(|line| line.split(" | ").next());
-    let translated: BTreeSet<&str> = lines.collect();
-    let sources = sources(&["gateway", "cluster", "actors", "cache", "wire", "services"]);
-
+fn the_catalogue_has_the_codes_of_the_sources() {
+    let sources = sources(&PRODUCT);
     let mut found = Vec::new();
     let typed = codes_of_types(&sources);
-    assert!(!typed.is_empty(), "no type converts into a problem");
-    let absent = typed.iter().filter(|code| !documented.contains_key(**code));
-    found.extend(absent.map(|code| format!("{code}: no row in docs/reference/errors.md")));
+    assert!(typed.iter().any(|(_, is_problem)| *is_problem));
+    for (code, is_problem) in typed {
+        let row = errors::row(code);
+        if row.hint.is_empty() || is_problem && row.statuses.is_empty() {
+            found.push(format!("{code}: no hint, or no status"));
+        }
+    }
     for (constructor, implied) in CONSTRUCTORS {
         for (code, status) in literal_codes(&sources, constructor) {
             let status = status.unwrap_or(implied);
-            let listed = documented.get(code).map_or("", |(statuses, _)| statuses);
-            if !listed
+            let mut listed = errors::row(code)
+                .statuses
                 .split(", ")
-                .filter_map(status_name)
-                .any(|name| name == status)
-            {
-                found.push(format!(
-                    "{code}: no row with {status} in docs/reference/errors.md"
-                ));
+                .filter_map(status_name);
+            if !listed.any(|name| name == status) {
+                found.push(format!("{code}: no status {status}"));
             }
         }
     }
-    // The faults of tasks are documented with the services. Only operators read those of webhooks.
-    let faults = literal_codes(&sources, "Fault::new(")
-        .into_iter()
-        .map(|(code, _)| code);
-    let faults = faults.filter(|code| !code.starts_with("webhook_"));
-    let untranslated = faults
-        .chain(documented.keys().copied())
-        .filter(|code| !translated.contains(code));
-    found.extend(untranslated.map(|code| format!("{code}: no line in spanish.txt")));
-    let unused = translated
-        .iter()
-        .filter(|code| !sources.contains(&format!("\"{code}\"")));
-    found.extend(unused.map(|code| format!("{code}: not in the sources")));
-    // As the compiler joins the lines of a string.
-    let joined: String = sources.split("\\\n").map(str::trim_start).collect();
-    let joined = joined.replace("\\\"", "\"");
-    for (code, (_, hints)) in documented {
-        for hint in hints.replace("\\|", "|").split(" / ") {
-            if hint != "as given in the response" && (hint.is_empty() || !joined.contains(hint)) {
-                found.push(format!("{code}: the sources lack the hint \"{hint}\""));
-            }
+    // Only operators read the faults of webhooks.
+    let faults = literal_codes(&sources, "Fault::new(");
+    let is_fault = |code: &str| faults.contains(&(code, None)) && !code.starts_with("webhook_");
+    let mut codes = BTreeSet::from_iter(CATALOGUE.keys().copied());
+    codes.extend(faults.iter().map(|(code, _)| *code));
+    for code in codes {
+        let row = errors::row(code);
+        let needs_spanish = is_fault(code) || !row.statuses.is_empty();
+        if needs_spanish && row.spanish_hint.is_empty() {
+            found.push(format!("{code}: no Spanish"));
+        }
+        if !sources.contains(&format!("\"{code}\"")) {
+            found.push(format!("{code}: not in the sources"));
         }
     }
-    assert_none("error codes that differ from their tables", &found);
+    assert_none("error codes that differ from base/src/errors.txt", &found);
+}
+
+#[test]
+fn the_page_of_errors_is_generated_from_the_catalogue() {
+    let written = fs::read_to_string(root().join(PAGE)).expect("the page is readable");
+    let (introduction, rest) = written
+        .split_once(TABLE_HEAD)
+        .expect("the page has its table");
+    let (_, end) = rest
+        .split_once("\n\n")
+        .expect("a section follows the table");
+    let mut page = format!("{introduction}{TABLE_HEAD}");
+    for (code, row) in CATALOGUE.iter() {
+        let Some(Ok(status)) = row.statuses.split(", ").next().map(str::parse) else {
+            continue;
+        };
+        let original = row.original_code(status).unwrap_or_default();
+        let hint = match row.hint {
+            "" => "as given in the response",
+            // The introduction says where the cause is.
+            hint => hint.trim_suffix(" to the operator; the log has the cause"),
+        };
+        page += &format!("| `{code}` | {} | {original} | {hint} |\n", row.statuses);
+    }
+    page += &format!("\n{end}");
+    if std::env::var_os("ULTRAKV_WRITE_GOLDEN").is_some() {
+        fs::write(root().join(PAGE), &page).expect("the page is writable");
+        return;
+    }
+    assert!(
+        page == written,
+        "run this test with ULTRAKV_WRITE_GOLDEN=1 to write {PAGE}"
+    );
 }
 
 /// A message that is reworded would silently lose its translation.
@@ -144,9 +182,7 @@ fn spanish_details_translate_existing_messages() {
 #[test]
 fn every_logged_warning_and_error_has_a_code() {
     let mut found = Vec::new();
-    let sources = sources(&[
-        "actors", "cluster", "config", "disk", "gateway", "gpu", "model", "node", "services",
-    ]);
+    let sources = sources(&PRODUCT);
     for call in ["warn!(", "error!("] {
         for arguments in sources.split(call).skip(1) {
             let fields = arguments.split('"').next().unwrap_or_default();

@@ -5,6 +5,7 @@
 
 mod error_codes;
 mod features;
+mod floors;
 mod metrics;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -323,23 +324,6 @@ fn crates_import_only_crates_below_them() {
         }
     }
     assert_none("forbidden dependencies", &found);
-}
-
-#[test]
-fn the_block_paths_import_nothing_above_them() {
-    let mut found = Vec::new();
-    for (path, text) in product_sources() {
-        let imports = text
-            .lines()
-            .filter_map(|line| line.strip_prefix("use crate::"));
-        for import in imports {
-            let is_below = import.starts_with("block::") || import.starts_with("throttle::");
-            if path.starts_with("cluster/src/block") && !is_below {
-                found.push(format!("{path}: {import}"));
-            }
-        }
-    }
-    assert_none("imports from above", &found);
 }
 
 #[test]

@@ -89,22 +89,4 @@ impl WireError {
             Self::Truncated { .. } => "wire_truncated",
         }
     }
-
-    /// A hint on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Magic { .. } => "check that the address is the cluster port of an UltraKV node",
-            Self::Version { .. } => "run builds of neighbouring versions during an upgrade",
-            Self::Prelude | Self::Checksum => {
-                "retry on a new connection; if it persists, check the memory and the network card"
-            }
-            Self::HeaderTooLarge { .. } | Self::PayloadTooLarge { .. } => {
-                "send a smaller frame, or split it into several"
-            }
-            Self::UnknownKind { .. } => "upgrade the older node before the new kind is used",
-            Self::Header { .. } => "report it with the versions of both nodes",
-            Self::Truncated { .. } => "the peer closed or crashed; retry on a new connection",
-        }
-    }
 }

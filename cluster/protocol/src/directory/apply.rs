@@ -42,7 +42,7 @@ pub enum ReportOutcome {
     /// The incarnation is unknown: invalidated, or never opened. Its shard must open it if it is still running.
     Unknown,
     /// No incarnation number is free. Invalidated numbers are freed as batches are applied, so the section should be sent again.
-    LivesFull,
+    IncarnationsFull,
 }
 
 /// The result of applying a batch of updates to the directory.
@@ -143,7 +143,7 @@ impl Writer {
             records: u64::try_from(self.tally.records).debug_unwrap_or(0),
             holders,
             void_holders: invalid_holders,
-            lives: to_u64(incarnations.currents().count()),
+            incarnations: to_u64(incarnations.currents().count()),
             charged_bytes: self.charged_bytes(),
             bytes_max: self.bytes_max,
             refused: self.refused,
@@ -238,7 +238,7 @@ impl Directory {
         let mut incarnations = self.incarnations.write();
         let is_known = incarnations.current(incarnation.boot).is_some();
         if !is_known && !incarnations.open(incarnation) {
-            return ReportOutcome::LivesFull;
+            return ReportOutcome::IncarnationsFull;
         }
         let number = incarnations
             .current(incarnation.boot)
@@ -253,7 +253,7 @@ impl Directory {
     fn begin_inventory(&self, writer: &mut Writer, boot: BootId, sequence: u64) -> ReportOutcome {
         // Checked first: if no number is free, the sequence must not advance, so that the section can be sent again.
         if !self.incarnations.read().has_free() {
-            return ReportOutcome::LivesFull;
+            return ReportOutcome::IncarnationsFull;
         }
         let outcome = self.advance_sequence(writer, boot, sequence, true);
         if outcome == ReportOutcome::Applied

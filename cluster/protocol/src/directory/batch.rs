@@ -176,20 +176,6 @@ impl BatchError {
             Self::Stray { .. } => "directory_batch_stray",
         }
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Head { .. } => "upgrade this node: a newer build wrote the batch",
-            Self::Checksum | Self::Length { .. } => {
-                "the disk or memory may be faulty: remove the node's data and let it join again"
-            }
-            Self::Record { .. } | Self::Changes { .. } | Self::Stray { .. } => {
-                "report it with the versions of all nodes"
-            }
-        }
-    }
 }
 
 /// Encodes sections into one batch for a Raft entry.

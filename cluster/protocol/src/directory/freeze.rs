@@ -60,12 +60,6 @@ impl FreezeBusy {
     pub const fn code(self) -> &'static str {
         "directory_freeze_busy"
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(self) -> &'static str {
-        "wait until the other snapshot is finished or dropped"
-    }
 }
 
 /// A snapshot in progress, which yields chunks to send or store in order. Dropping it stops the copying.

@@ -33,7 +33,7 @@ pub struct PrefixRun {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RunHolder {
     /// Index of the holder's incarnation in [`Prefix::incarnations`].
-    pub life: usize,
+    pub incarnation: usize,
     /// A bitmap of the blocks of one run that the holder has in an accepted form. Bit 0 is the first block.
     pub held: u16,
     /// The slowest tier in which the holder has any of the run's blocks.
@@ -92,7 +92,7 @@ impl Prefix {
                 .numbers
                 .iter()
                 .position(|number| *number == holder.number);
-            holder.life = known.unwrap_or_else(|| {
+            holder.incarnation = known.unwrap_or_else(|| {
                 if let Some(incarnation) = incarnations.incarnation(holder.number) {
                     self.numbers.push(holder.number);
                     self.incarnations.push(incarnation);
@@ -107,7 +107,7 @@ impl Prefix {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BlockHolder {
     /// The shard incarnation that holds the block.
-    pub life: DirectoryIncarnation,
+    pub incarnation: DirectoryIncarnation,
     /// The tier and codec in which the holder has the block.
     pub form: Form,
 }
@@ -115,7 +115,7 @@ pub struct BlockHolder {
 impl BlockHolder {
     /// The node that has the block.
     pub const fn node(&self) -> NodeId {
-        self.life.node
+        self.incarnation.node
     }
 }
 
@@ -367,7 +367,7 @@ fn record_blocks(holders: &mut Vec<RunHolder>, first: usize, holder: Holder, bit
         let tier = holder.form.tier();
         let number = holder.incarnation;
         holders.push(RunHolder {
-            life: 0,
+            incarnation: 0,
             held: bits,
             tier,
             number,
@@ -379,7 +379,7 @@ fn live_holders(partition: &Partition, row: &Row, incarnations: &Incarnations) -
     let holders = partition.holders(row);
     let live = holders.filter_map(|holder| {
         Some(BlockHolder {
-            life: incarnations.incarnation(holder.incarnation)?,
+            incarnation: incarnations.incarnation(holder.incarnation)?,
             form: holder.form,
         })
     });

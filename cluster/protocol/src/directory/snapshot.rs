@@ -109,21 +109,6 @@ impl SnapshotError {
             Self::Incomplete { .. } => "directory_snapshot_incomplete",
         }
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Head { .. } => "upgrade this node: a newer build made the snapshot",
-            Self::Limit { .. } => "give all nodes the same limit for the directory",
-            Self::Content { .. } | Self::TooLarge { .. } => {
-                "report it with the versions of all nodes"
-            }
-            Self::Length { .. } | Self::Checksum | Self::Order { .. } | Self::Incomplete { .. } => {
-                "the snapshot will be requested again; if the error persists, check the memory and the network card"
-            }
-        }
-    }
 }
 
 /// A writer that numbers a snapshot's chunks and counts what is in them.

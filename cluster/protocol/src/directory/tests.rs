@@ -112,7 +112,7 @@ fn the_longest_prefix_stops_at_the_first_gap() {
         found
             .holders(&found.runs()[run])
             .iter()
-            .map(|holder| (holder.life, holder.held))
+            .map(|holder| (holder.incarnation, holder.held))
             .collect()
     };
     assert_eq!(held(0), [(0, 0xffff), (1, 0xffff)]);
@@ -234,7 +234,7 @@ fn new_boot_id_invalidates_all_records_and_the_sweep_frees_them_later() {
     directory.apply(&[Section::Open(new)]);
     assert_eq!(prefix(&directory, &blocks), 0);
     let stats = directory.stats();
-    assert_eq!((stats.holders, stats.lives), (0, 1));
+    assert_eq!((stats.holders, stats.incarnations), (0, 1));
     assert!(
         stats.void_holders >= 20_000 - 4_096,
         "one step of the sweep at most: {stats:?}"
@@ -273,7 +273,7 @@ fn holders_per_block_are_limited() {
     let named: Vec<DirectoryIncarnation> = directory
         .holders(location)
         .iter()
-        .map(|holder| holder.life)
+        .map(|holder| holder.incarnation)
         .collect();
     assert_eq!(named, incarnations[..HOLDERS_MAX]);
     for incarnation in &incarnations[..HOLDERS_MAX] {
@@ -338,13 +338,16 @@ fn incarnation_numbers_run_out_only_until_a_sweep_frees_some() {
     let one_more = Section::Open(incarnation(5_000, 0, 1));
     assert_eq!(
         outcome(&directory, one_more.clone()),
-        ReportOutcome::LivesFull
+        ReportOutcome::IncarnationsFull
     );
     let begin = Section::InventoryBegin {
         boot: BootId::from_u128(10_000),
         sequence: 1,
     };
-    assert_eq!(outcome(&directory, begin.clone()), ReportOutcome::LivesFull);
+    assert_eq!(
+        outcome(&directory, begin.clone()),
+        ReportOutcome::IncarnationsFull
+    );
     directory.apply(&[Section::Close(NodeId::from_u128(7))]);
     for _ in 0..40 {
         directory.apply(&[]);
@@ -354,7 +357,10 @@ fn incarnation_numbers_run_out_only_until_a_sweep_frees_some() {
         ReportOutcome::Applied,
         "it was not counted as sent"
     );
-    assert_eq!(outcome(&directory, one_more), ReportOutcome::LivesFull);
+    assert_eq!(
+        outcome(&directory, one_more),
+        ReportOutcome::IncarnationsFull
+    );
 }
 
 #[test]
@@ -393,7 +399,7 @@ fn a_slot_is_listed_in_pieces() {
     );
     assert!(listed.iter().all(|listing| listing.holders
         == [BlockHolder {
-            life: one,
+            incarnation: one,
             form: host()
         }]));
     assert_eq!(

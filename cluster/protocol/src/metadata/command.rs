@@ -37,7 +37,8 @@ pub enum Command {
     /// A shard started a new incarnation, which ends its previous one.
     ShardStart {
         /// The node's current incarnation.
-        life: Incarnation,
+        #[serde(rename = "life")]
+        incarnation: Incarnation,
         /// The shard's number in its node.
         shard: u16,
         /// The shard's new incarnation.
@@ -46,7 +47,8 @@ pub enum Command {
     /// A member goes from one state to another.
     MemberState {
         /// The member's current incarnation.
-        life: Incarnation,
+        #[serde(rename = "life")]
+        incarnation: Incarnation,
         /// The state that the member is expected to be in.
         from: MemberState,
         /// The member's new state.
@@ -55,14 +57,16 @@ pub enum Command {
     /// This incarnation's tenure expired. Its slots continue without it where other replicas hold them.
     NodeDown {
         /// The incarnation that no longer serves.
-        life: Incarnation,
+        #[serde(rename = "life")]
+        incarnation: Incarnation,
         /// The expected log index of the member's last change, so that a late command cannot mark a recovered incarnation down.
         changed_index: u64,
     },
     /// Removes a member that was drained, is down or never came up.
     MemberLeave {
         /// The current incarnation of the member that leaves.
-        life: Incarnation,
+        #[serde(rename = "life")]
+        incarnation: Incarnation,
     },
     /// Every member understands this version: its commands are allowed from now on.
     VersionRaise {
@@ -90,7 +94,8 @@ pub enum Command {
     /// An incarnation lost its metadata lease. It serves nothing until it has seen every purge, so no purge waits for it.
     LeaseLost {
         /// The incarnation that lost its metadata lease.
-        life: Incarnation,
+        #[serde(rename = "life")]
+        incarnation: Incarnation,
     },
     /// Creates or replaces an access token.
     TokenSet(TokenSet),
@@ -172,7 +177,8 @@ pub enum Command {
     /// A member reports its entry log. An incarnation does so before it registers its shards.
     EntryLogSet {
         /// The member's current incarnation.
-        life: Incarnation,
+        #[serde(rename = "life")]
+        incarnation: Incarnation,
         /// The state of the member's entry log; `None` if it has no log.
         state: Option<EntryLogState>,
     },
@@ -191,7 +197,7 @@ impl Command {
     /// Creates [`Self::ShardStart`].
     pub const fn shard_start(incarnation: Incarnation, shard: u16, boot: BootId) -> Self {
         Self::ShardStart {
-            life: incarnation,
+            incarnation,
             shard,
             boot,
         }
@@ -204,7 +210,7 @@ impl Command {
         to: MemberState,
     ) -> Self {
         Self::MemberState {
-            life: incarnation,
+            incarnation,
             from,
             to,
         }
@@ -213,27 +219,24 @@ impl Command {
     /// Creates [`Self::NodeDown`].
     pub const fn node_down(incarnation: Incarnation, changed_index: u64) -> Self {
         Self::NodeDown {
-            life: incarnation,
+            incarnation,
             changed_index,
         }
     }
 
     /// Creates [`Self::MemberLeave`].
     pub const fn member_leave(incarnation: Incarnation) -> Self {
-        Self::MemberLeave { life: incarnation }
+        Self::MemberLeave { incarnation }
     }
 
     /// Creates [`Self::LeaseLost`].
     pub const fn lease_lost(incarnation: Incarnation) -> Self {
-        Self::LeaseLost { life: incarnation }
+        Self::LeaseLost { incarnation }
     }
 
     /// Creates [`Self::EntryLogSet`].
     pub const fn entry_log_set(incarnation: Incarnation, state: Option<EntryLogState>) -> Self {
-        Self::EntryLogSet {
-            life: incarnation,
-            state,
-        }
+        Self::EntryLogSet { incarnation, state }
     }
 
     /// The minimum cluster version that allows this command.
@@ -344,7 +347,8 @@ pub struct PurgeConfirm {
     /// The purge generation that the incarnation moved to.
     pub generation: u64,
     /// The incarnation that has applied the purge.
-    pub life: Incarnation,
+    #[serde(rename = "life")]
+    pub incarnation: Incarnation,
 }
 
 /// A command that creates or replaces an access token.

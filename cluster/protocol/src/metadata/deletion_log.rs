@@ -107,7 +107,7 @@ impl Core {
                 stores,
             } => {
                 if !self.members.is_present(incarnation) {
-                    return Outcome::Refused(Refusal::OtherLife);
+                    return Outcome::Refused(Refusal::OtherIncarnation);
                 }
                 return log.readers.publish(incarnation.node, stores);
             }

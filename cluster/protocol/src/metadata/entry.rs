@@ -48,17 +48,6 @@ impl EntryDecodeError {
             Self::Damaged { .. } => "entry_damaged",
         }
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Newer { .. } => {
-                "run the newer binary again: the cluster's version was raised and cannot be lowered"
-            }
-            Self::Damaged { .. } => "let the node join again with an empty data folder",
-        }
-    }
 }
 
 /// The commands of one Raft log entry, in the order in which they are applied.

@@ -216,7 +216,7 @@ impl Core {
         state: Option<EntryLogState>,
     ) -> Outcome {
         if !self.members.is_present(incarnation) {
-            return Outcome::Refused(Refusal::OtherLife);
+            return Outcome::Refused(Refusal::OtherIncarnation);
         }
         let logs = Arc::make_mut(&mut self.disks.logs);
         let known = logs.remove(&incarnation.node);

@@ -24,7 +24,8 @@ pub struct Addresses {
     /// The member's address for block transfers, over TCP.
     pub bulk: String,
     /// The address of the member's main HTTP listener, for redirects and for operators.
-    pub door: String,
+    #[serde(rename = "door")]
+    pub http: String,
 }
 
 /// The cluster versions at which a binary can be a member.
@@ -389,7 +390,7 @@ impl Members {
             .ok_or(Refusal::UnknownMember)?;
         match record.state {
             MemberState::Left => Err(Refusal::UnknownMember),
-            _ if record.boot != incarnation.boot => Err(Refusal::OtherLife),
+            _ if record.boot != incarnation.boot => Err(Refusal::OtherIncarnation),
             _ => Ok(record),
         }
     }
@@ -478,7 +479,7 @@ fn validate_texts(
     let Addresses {
         control,
         bulk,
-        door: http,
+        http,
     } = addresses;
     let checks = [
         (is_name(name), FieldName::Name),

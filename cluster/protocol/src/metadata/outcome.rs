@@ -121,7 +121,8 @@ pub enum Refusal {
     MemberThere,
     /// The incarnation has ended or was never registered.
     #[error("this is not the current incarnation of the node or shard")]
-    OtherLife,
+    #[serde(rename = "OtherLife")]
+    OtherIncarnation,
     /// The member may not change from its current state to the requested one.
     #[error("a member cannot change from {from} to {to}")]
     Transition {
@@ -257,7 +258,7 @@ impl Refusal {
             Self::VersionNotSpoken { .. } => "cluster_version_not_spoken",
             Self::UnknownMember => "unknown_member",
             Self::MemberThere => "member_there",
-            Self::OtherLife => "other_life",
+            Self::OtherIncarnation => "other_life",
             Self::Transition { .. } => "member_transition",
             Self::LastMember => "last_member",
             Self::UnknownService => "unknown_service",
@@ -266,49 +267,6 @@ impl Refusal {
             Self::Field { .. } => "metadata_field",
             Self::DirectoryBatch => "directory_batch",
             Self::OtherCluster => "other_cluster",
-        }
-    }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::NotFounded => "found the cluster first, once, on one node",
-            Self::FoundedAlready => "join the cluster instead of founding it again",
-            Self::AppliedBefore { .. } => "nothing to do: it took effect when it was first applied",
-            Self::VersionNotReached { .. } => {
-                "upgrade every member; the cluster's version is then raised automatically within a second"
-            }
-            Self::VersionNotSpoken { .. } => {
-                "run a binary that supports this version on every member"
-            }
-            Self::UnknownMember => {
-                "join the node to the cluster, or name a member that the status lists"
-            }
-            Self::MemberThere => {
-                "give every node its own certificate; a node that lost its disk can rejoin once its old incarnation is down"
-            }
-            Self::OtherCluster => {
-                "empty node.data, or name members of its own cluster in cluster.join"
-            }
-            Self::OtherLife => {
-                "register the current incarnation first; commands from an earlier one are ignored"
-            }
-            Self::Transition { .. } => {
-                "check the member's state in the status and request a transition that is valid from it"
-            }
-            Self::LastMember => {
-                "stop the node instead; that ends the cluster, and its data is lost"
-            }
-            Self::UnknownService => "name a service that the settings list under `services`",
-            Self::UnknownJob => "name a job from the job list",
-            Self::Full { .. } => "remove what is no longer needed",
-            Self::Field { .. } => {
-                "use at most 255 bytes without control characters, and keep numbers within their bounds"
-            }
-            Self::DirectoryBatch => {
-                "report it: the shard's node built a batch that no node can read"
-            }
         }
     }
 }

@@ -407,7 +407,7 @@ impl Services {
         if confirm.generation > keyring.generation {
             return Outcome::Stale(Present::Generation(keyring.generation));
         }
-        keyring.confirm(confirm.life, confirm.generation);
+        keyring.confirm(confirm.incarnation, confirm.generation);
         Outcome::Applied(Done::Set)
     }
 

@@ -65,18 +65,6 @@ impl SnapshotError {
             Self::Directory(error) => error.code(),
         }
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Newer { .. } => {
-                "run the newer binary again: the cluster's version was raised and cannot be lowered"
-            }
-            Self::Damaged { .. } => "discard the snapshot and fetch it again from another node",
-            Self::Directory(error) => error.hint(),
-        }
-    }
 }
 
 /// A snapshot in progress, encoded chunk by chunk while the state keeps changing. Dropping it stops the directory's copying.

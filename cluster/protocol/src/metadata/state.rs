@@ -206,15 +206,21 @@ impl State {
             Command::Found(_) => Outcome::Refused(Refusal::FoundedAlready),
             Command::MemberJoin(join) => self.member_join(index, join),
             Command::MemberStart(start) => self.member_start(index, start),
-            Command::ShardStart { life, shard, boot } => self.shard_start(*life, *shard, *boot),
-            Command::MemberState { life, from, to } => {
-                Arc::make_mut(&mut core.members).set_state(*life, *from, *to, index)
-            }
+            Command::ShardStart {
+                incarnation,
+                shard,
+                boot,
+            } => self.shard_start(*incarnation, *shard, *boot),
+            Command::MemberState {
+                incarnation,
+                from,
+                to,
+            } => Arc::make_mut(&mut core.members).set_state(*incarnation, *from, *to, index),
             Command::NodeDown {
-                life,
+                incarnation,
                 changed_index,
-            } => self.node_down(index, *life, *changed_index),
-            Command::MemberLeave { life: incarnation } => self.member_leave(index, *incarnation),
+            } => self.node_down(index, *incarnation, *changed_index),
+            Command::MemberLeave { incarnation } => self.member_leave(index, *incarnation),
             Command::VersionRaise { from, to } => self.raise(index, *from, *to),
             Command::ServiceSet(set) => self.service_set(set, 0, None),
             Command::ServiceRestore {
@@ -238,7 +244,7 @@ impl State {
                 keys,
             } => self.purge(sharing, *generation, Some(*keys)),
             Command::PurgeConfirm(confirm) => Arc::make_mut(&mut core.services).confirm(confirm),
-            Command::LeaseLost { life: incarnation } => self.lease_lost(*incarnation),
+            Command::LeaseLost { incarnation } => self.lease_lost(*incarnation),
             Command::TokenSet(set) => Arc::make_mut(&mut core.access).set_token(set, index),
             Command::TokenRemove { digest } => core.revoke(digest),
             Command::QuotaSet(set) if core.services.find(&set.service).is_none() => {
@@ -248,7 +254,7 @@ impl State {
             Command::PinSet(set) => self.pin_set(set),
             Command::DeletionsMissed { nodes, blocks } => core.list_missed(nodes, blocks, index),
             Command::DeletionsApplied { node, index } => core.confirm_deletions(*node, *index),
-            Command::EntryLogSet { life, state } => core.set_log(*life, *state),
+            Command::EntryLogSet { incarnation, state } => core.set_log(*incarnation, *state),
             Command::SlotChange(change) => core.change_slot(change),
             Command::SlotClaim(claim) => core.claim_slot(claim),
             Command::SlotRestore(claim) => core.restore_slot(claim),

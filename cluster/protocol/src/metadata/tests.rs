@@ -11,6 +11,7 @@ mod slots;
 use std::assert_matches;
 use std::collections::BTreeSet;
 
+use ultrakv_base::errors;
 use ultrakv_wire::{BootId, Incarnation, NodeId};
 
 use super::*;
@@ -87,7 +88,7 @@ fn confirm(service: &str, generation: u64, incarnation: Incarnation) -> Command 
     Command::PurgeConfirm(PurgeConfirm {
         sharing: alone(service),
         generation,
-        life: incarnation,
+        incarnation,
     })
 }
 
@@ -142,7 +143,7 @@ impl Rig {
     fn refused(&mut self, command: &Command) -> &'static str {
         match self.apply(command) {
             Outcome::Refused(refusal) => {
-                assert!(!refusal.hint().is_empty());
+                assert!(!errors::hint(refusal.code()).is_empty());
                 refusal.code()
             }
             other => panic!("{command:?}: {other:?}"),

@@ -39,25 +39,6 @@ impl LogError {
         }
     }
 
-    /// Advice on how to fix the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Disk(_) => {
-                "free space for node.data, or mount it and make it writable, and start again; for a damaged disk, see docs/operations.md"
-            }
-            Self::Corrupt { .. } => {
-                "if the other members run, run `ultrakv storage discard`, empty node.data and join again"
-            }
-            Self::Version { .. } => {
-                "run the build that wrote it, or run `ultrakv storage discard`, empty node.data and join again"
-            }
-            Self::Closed => {
-                "look for the first error of this store in the log, and restart the node"
-            }
-        }
-    }
-
     /// Whether this error requires the node to rejoin under a new Raft id, because it may have forgotten a vote.
     #[must_use]
     pub const fn must_rejoin(&self) -> bool {

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use parking_lot::Mutex;
 use ultrakv_actors::{Clock, Entropy};
+use ultrakv_base::errors;
 
 use super::kills::entry;
 use crate::log::{Disk, DiskError, LogError, LogStore, Pair};
@@ -141,7 +142,7 @@ async fn corruption_requires_rejoining() {
         damaged.damage(&key);
         let error = open(&damaged).err().unwrap();
         assert_eq!(error.code(), "raft_log_corrupt", "{key:?}: {error}");
-        assert!(error.must_rejoin() && error.hint().contains("join again"));
+        assert!(error.must_rejoin() && errors::hint(error.code()).contains("join again"));
         let lost = disk.after_cut();
         lost.cached.lock().remove(&key);
         assert!(

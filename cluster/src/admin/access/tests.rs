@@ -1,12 +1,14 @@
 //! Tests of tokens and quotas on a single node, and of their propagation to all members.
 
+use crate::ClusterHandle;
+use crate::storage::Folders;
 use std::assert_matches;
 
 use ultrakv_actors::{Node, NodePlan};
 use ultrakv_cache::Budget;
 
 use super::*;
-use crate::start::plan::ClusterPlan;
+use crate::plan::ClusterPlan;
 use crate::tests::members::{Member, Members, until};
 
 const DIGEST: TokenDigest = TokenDigest([7; 32]);
@@ -24,7 +26,7 @@ fn grant(name: &str, expires_unix_ms: Option<u64>) -> TokenGrant {
 async fn token_status(member: &Member) -> TokenStatus {
     let mut token_status = TokenStatus::Unsure;
     until("a member hears of a majority", || {
-        token_status = member.cluster.token(&DIGEST);
+        token_status = member.cluster.admin().token(&DIGEST);
         token_status != TokenStatus::Unsure
     })
     .await;
@@ -44,29 +46,36 @@ async fn single_node_keeps_tokens_and_quotas() {
         member: None,
         reports: None,
     };
-    let one = ClusterHandle::start(plan, &node).await.unwrap();
-    let deadline = one.clock().deadline(Duration::from_secs(60));
-    assert_eq!(one.token(&DIGEST), TokenStatus::Unknown);
-
-    one.token_set(DIGEST, grant("ci", None), deadline)
+    let one = ClusterHandle::start(plan, Folders::default(), &node)
         .await
         .unwrap();
-    let TokenStatus::Valid(token) = one.token(&DIGEST) else {
+    let deadline = one.clock().deadline(Duration::from_secs(60));
+    assert_eq!(one.admin().token(&DIGEST), TokenStatus::Unknown);
+
+    one.admin()
+        .token_set(DIGEST, grant("ci", None), deadline)
+        .await
+        .unwrap();
+    let TokenStatus::Valid(token) = one.admin().token(&DIGEST) else {
         panic!("the token is not valid");
     };
     assert_eq!((token.name.as_str(), token.scopes.len()), ("ci", 1));
     // Setting a token again replaces its whole grant.
-    one.token_set(DIGEST, grant("old", Some(1)), deadline)
+    one.admin()
+        .token_set(DIGEST, grant("old", Some(1)), deadline)
         .await
         .unwrap();
     let expired =
         |token_status| matches!(token_status, TokenStatus::Expired(token) if token.name == "old");
-    assert!(expired(one.token(&DIGEST)));
-    assert_eq!(one.tokens().len(), 1);
-    assert_eq!(one.token_remove(DIGEST, deadline).await, Ok(true));
-    assert_eq!(one.token_remove(DIGEST, deadline).await, Ok(false));
-    assert_eq!(one.token(&DIGEST), TokenStatus::Unknown);
-    let nameless = one.token_set(DIGEST, grant("", None), deadline).await;
+    assert!(expired(one.admin().token(&DIGEST)));
+    assert_eq!(one.admin().tokens().len(), 1);
+    assert_eq!(one.admin().token_remove(DIGEST, deadline).await, Ok(true));
+    assert_eq!(one.admin().token_remove(DIGEST, deadline).await, Ok(false));
+    assert_eq!(one.admin().token(&DIGEST), TokenStatus::Unknown);
+    let nameless = one
+        .admin()
+        .token_set(DIGEST, grant("", None), deadline)
+        .await;
     assert_eq!(nameless.unwrap_err().code(), "metadata_field");
 
     let quota = |bytes_max| QuotaRecord {
@@ -74,16 +83,20 @@ async fn single_node_keeps_tokens_and_quotas() {
         ..QuotaRecord::default()
     };
     for bytes_max in [1, 2] {
-        one.quota_set("a", Some(quota(bytes_max)), deadline)
+        one.admin()
+            .quota_set("a", Some(quota(bytes_max)), deadline)
             .await
             .unwrap();
-        assert_eq!(one.quota("a").bytes_max, Some(bytes_max));
+        assert_eq!(one.admin().quota("a").bytes_max, Some(bytes_max));
     }
-    let unknown = one.quota_set("nobody", Some(quota(1)), deadline).await;
+    let unknown = one
+        .admin()
+        .quota_set("nobody", Some(quota(1)), deadline)
+        .await;
     assert_eq!(unknown.unwrap_err().code(), "unknown_service");
-    assert_eq!(one.quotas().len(), 1);
-    one.quota_set("a", None, deadline).await.unwrap();
-    assert_eq!(one.quota("a"), QuotaRecord::default());
+    assert_eq!(one.admin().quotas().len(), 1);
+    one.admin().quota_set("a", None, deadline).await.unwrap();
+    assert_eq!(one.admin().quota("a"), QuotaRecord::default());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -95,6 +108,7 @@ async fn token_creation_and_revocation_reach_every_member_before_returning() {
     for round in 0..5 {
         let name = format!("round {round}");
         one.cluster
+            .admin()
             .token_set(DIGEST, grant(&name, None), cluster.deadline())
             .await
             .unwrap();
@@ -102,7 +116,10 @@ async fn token_creation_and_revocation_reach_every_member_before_returning() {
             let token_status = token_status(member).await;
             assert_matches!(&token_status, TokenStatus::Valid(token) if token.name == name);
         }
-        let removed = other.cluster.token_remove(DIGEST, cluster.deadline());
+        let removed = other
+            .cluster
+            .admin()
+            .token_remove(DIGEST, cluster.deadline());
         assert_eq!(removed.await, Ok(true));
         for member in [one, other] {
             assert_eq!(token_status(member).await, TokenStatus::Unknown);
@@ -113,8 +130,8 @@ async fn token_creation_and_revocation_reach_every_member_before_returning() {
     let stopped = cluster.deadline();
     one.cluster.shut_down(stopped).await;
     until("the metadata lease ends", || {
-        !other.cluster.metadata_fresh()
+        !other.cluster.admin().metadata_fresh()
     })
     .await;
-    assert_eq!(other.cluster.token(&DIGEST), TokenStatus::Unsure);
+    assert_eq!(other.cluster.admin().token(&DIGEST), TokenStatus::Unsure);
 }

@@ -5,7 +5,8 @@ use ultrakv_cluster_protocol::metadata::{JobId, JobState, MemberState, Refusal};
 use ultrakv_cluster_raft::ControlError;
 use ultrakv_wire::NodeId;
 
-use crate::{AccessError, ClusterTooOld};
+use crate::admin::access::AccessError;
+use crate::membership::ClusterTooOld;
 
 /// Why an operation on the cluster was not carried out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -98,43 +99,6 @@ impl OperateError {
             Self::Refused(refusal) => refusal.code(),
             Self::Access(error) => error.code(),
             Self::Request(error) => error.code(),
-        }
-    }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::NoCluster => {
-                "start it with cluster.certs and node.data (`ultrakv start --certs DIR --data DIR`) to make it a member"
-            }
-            Self::LastMember(_) => "join another node first, or stop this one and lose its data",
-            Self::UnknownNode(_) => "`ultrakv cluster layout` lists the members",
-            Self::UnknownJob(_) => "`ultrakv cluster jobs` lists the known jobs",
-            Self::JobRunning(_) => "wait for it, or cancel it first",
-            Self::JobOver { .. } => "start a new job",
-            Self::WrongState { .. } => {
-                "check `ultrakv cluster layout`: only a drained member can leave, and only a member that is down can be forgotten"
-            }
-            Self::Member { .. } => {
-                "make the node leave that cluster first, or start it on an empty node.data"
-            }
-            Self::BadSeed { .. } => {
-                "give a member's advertised address, such as `node-1:7802`: its cluster.bind, not its HTTP listener"
-            }
-            Self::NoSeed { .. } => {
-                "check that a member is running there with certificates from the same authority, and that UDP is not blocked"
-            }
-            Self::NoQuorum => {
-                "bring members back until more than half of the voters are reachable; `ultrakv cluster status` shows them"
-            }
-            Self::TooOld(error) => error.hint(),
-            Self::Refused(refusal) => refusal.hint(),
-            Self::Access(error) => error.hint(),
-            Self::Request(RequestError::Deadline) => {
-                "the operation may have been applied: check `ultrakv cluster jobs` before you retry"
-            }
-            Self::Request(error) => error.hint(),
         }
     }
 }

@@ -1,13 +1,16 @@
 //! Tests of cluster operations on a single node, and of their reports and errors.
 
+use crate::ClusterHandle;
+use crate::storage::Folders;
 use std::time::Duration;
 
 use ultrakv_actors::{Entropy, Node, NodePlan};
+use ultrakv_base::errors;
 use ultrakv_cache::Budget;
 use ultrakv_cluster_protocol::metadata::Refusal;
 
 use super::*;
-use crate::start::plan::ClusterPlan;
+use crate::plan::ClusterPlan;
 
 async fn start_single_node() -> (Node, ClusterHandle, Deadline) {
     let node = Node::start(NodePlan::host(Budget::of_bytes(1 << 20), 4096, 1))
@@ -22,7 +25,9 @@ async fn start_single_node() -> (Node, ClusterHandle, Deadline) {
         member: None,
         reports: None,
     };
-    let cluster = ClusterHandle::start(plan, &node).await.unwrap();
+    let cluster = ClusterHandle::start(plan, Folders::default(), &node)
+        .await
+        .unwrap();
     // On a busy machine, the start can return before the node owns all slots.
     cluster.wait_until_settled(Duration::from_secs(120)).await;
     let deadline = cluster.clock().deadline(Duration::from_secs(60));
@@ -32,9 +37,10 @@ async fn start_single_node() -> (Node, ClusterHandle, Deadline) {
 #[tokio::test]
 async fn a_cluster_of_one_owns_every_slot_and_moves_none() {
     let (_node, cluster, deadline) = start_single_node().await;
-    let layout = cluster.layout();
+    let admin = cluster.admin();
+    let layout = admin.layout();
     let own = layout.node_id;
-    assert_eq!(own, cluster.status().node_id);
+    assert_eq!(own, admin.status().node_id);
     assert_eq!((layout.unsettled, layout.nodes.len()), (0, 1));
     assert!(layout.plan > 0);
     let node = &layout.nodes[0];
@@ -44,52 +50,49 @@ async fn a_cluster_of_one_owns_every_slot_and_moves_none() {
         (16_384, 16_384, 16_384, 0)
     );
 
-    assert_eq!(cluster.jobs(), []);
+    assert_eq!(admin.jobs(), []);
     let absent = OperateError::UnknownJob(JobId(7));
-    assert_eq!(cluster.job(JobId(7)), Err(absent.clone()));
+    assert_eq!(admin.job(JobId(7)), Err(absent.clone()));
     assert_eq!(
-        cluster.job_cancel(JobId(7), deadline).await,
+        admin.job_cancel(JobId(7), deadline).await,
         Err(absent.clone())
     );
     assert_eq!(
-        cluster.job_throttle(JobId(7), Some(1), deadline).await,
+        admin.job_throttle(JobId(7), Some(1), deadline).await,
         Err(absent)
     );
 
     let last = OperateError::LastMember(own);
     for leave in [false, true] {
-        let drained = cluster.drain(own, leave, None, deadline).await;
+        let drained = admin.drain(own, leave, None, deadline).await;
         assert_eq!(drained, Err(last.clone()));
     }
-    assert_eq!(cluster.leave(own, deadline).await, Err(last));
-    let forgotten = cluster.remove_dead(own, deadline).await.unwrap_err();
+    assert_eq!(admin.leave(own, deadline).await, Err(last));
+    let forgotten = admin.remove_dead(own, deadline).await.unwrap_err();
     assert_eq!(forgotten.code(), "member_state");
     let non_member = NodeId::draw(&Entropy::seeded(1)).unwrap();
     let unknown = OperateError::UnknownNode(non_member);
     assert_eq!(
-        cluster.drain(non_member, false, None, deadline).await,
+        admin.drain(non_member, false, None, deadline).await,
         Err(unknown.clone())
     );
     assert_eq!(
-        cluster.leave(non_member, deadline).await,
+        admin.leave(non_member, deadline).await,
         Err(unknown.clone())
     );
-    assert_eq!(
-        cluster.remove_dead(non_member, deadline).await,
-        Err(unknown)
-    );
+    assert_eq!(admin.remove_dead(non_member, deadline).await, Err(unknown));
 
     let none = OperateError::NoCluster;
-    assert_eq!(cluster.rebalance(None, deadline).await, Err(none.clone()));
+    assert_eq!(admin.rebalance(None, deadline).await, Err(none.clone()));
     let seeds = ["node-1:7802".to_owned()];
-    assert_eq!(cluster.join(&seeds, deadline).await, Err(none));
+    assert_eq!(admin.join(&seeds, deadline).await, Err(none));
 
-    let aside = cluster.step_aside(deadline).await;
+    let aside = admin.step_aside(deadline).await;
     assert_eq!(
         (aside.handed_over, aside.kept, aside.alone),
         (0, 16_384, true)
     );
-    assert_eq!(cluster.status().slots_owned, 16_384, "and serves on");
+    assert_eq!(admin.status().slots_owned, 16_384, "and serves on");
 }
 
 #[test]
@@ -164,14 +167,14 @@ fn every_error_has_a_code_a_message_and_a_hint() {
             reason: "node-1:7802: refused".to_owned(),
         },
         OperateError::NoQuorum,
-        OperateError::Refused(Refusal::OtherLife),
+        OperateError::Refused(Refusal::OtherIncarnation),
         OperateError::Request(RequestError::Deadline),
     ];
     let codes: std::collections::BTreeSet<_> = errors.iter().map(OperateError::code).collect();
     assert_eq!(codes.len(), errors.len(), "each has its own");
     for error in &errors {
         assert!(
-            !error.to_string().is_empty() && !error.hint().is_empty(),
+            !error.to_string().is_empty() && !errors::hint(error.code()).is_empty(),
             "{error:?}"
         );
         assert!(!error.to_string().ends_with('.'), "{error}");

@@ -1,5 +1,7 @@
 //! Tests of committing, applying and removing pins on a single node, which runs the same code as a larger cluster.
 
+use crate::ClusterHandle;
+use crate::storage::Folders;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,7 +10,7 @@ use ultrakv_cache::{BlockHeader, BlockKind, BlockLayout, Budget, Dtype, opaque_k
 use ultrakv_cluster_protocol::metadata::QuotaRecord;
 
 use super::*;
-use crate::start::plan::ClusterPlan;
+use crate::plan::ClusterPlan;
 use crate::tests::members::until;
 
 const LAYOUT: BlockLayout = BlockLayout {
@@ -39,8 +41,10 @@ impl Fixture {
             member: None,
             reports: None,
         };
-        let cluster = ClusterHandle::start(plan, &node).await.unwrap();
-        let domain = cluster.domain("a", None).unwrap();
+        let cluster = ClusterHandle::start(plan, Folders::default(), &node)
+            .await
+            .unwrap();
+        let domain = cluster.services().domain("a", None).unwrap();
         Self {
             node,
             cluster,
@@ -74,13 +78,21 @@ impl Fixture {
     }
 
     async fn pin(&self, keys: &[BlockKey]) -> Vec<PinOutcome> {
-        let pinned = self.cluster.pin("a", &self.domain, keys, self.deadline());
+        let pinned = self
+            .cluster
+            .admin()
+            .pin("a", &self.domain, keys, self.deadline());
         pinned.await.unwrap()
     }
 
     /// Returns the block's pin in its shard; `None` if the block is absent.
     async fn pin_state(&self, key: BlockKey) -> Option<Pin> {
-        let found = self.cluster.explain(key, self.deadline()).await.unwrap();
+        let found = self
+            .cluster
+            .cache()
+            .explain(key, self.deadline())
+            .await
+            .unwrap();
         found.map(|(_, status)| status.pin)
     }
 
@@ -105,7 +117,7 @@ async fn a_pinned_block_is_kept_until_it_is_unpinned_or_purged() {
         [PinOutcome::Done, PinOutcome::Absent]
     );
     assert_eq!(fixture.pin_state(one).await, Some(Pin::Hard));
-    let pins = fixture.cluster.pins();
+    let pins = fixture.cluster.admin().pins();
     assert_eq!(pins.len(), 1);
     assert_eq!((&*pins[0].shares, pins[0].bytes), ("service a", 256));
     assert_eq!(pins[0].key, one.to_string());
@@ -117,6 +129,7 @@ async fn a_pinned_block_is_kept_until_it_is_unpinned_or_purged() {
     };
     let set = fixture
         .cluster
+        .admin()
         .quota_set("a", Some(quota), fixture.deadline());
     set.await.unwrap();
     assert_eq!(
@@ -127,17 +140,20 @@ async fn a_pinned_block_is_kept_until_it_is_unpinned_or_purged() {
 
     let unpinned = |keys| {
         let cluster = &fixture.cluster;
-        cluster.unpin("a", &fixture.domain, keys, fixture.deadline())
+        cluster
+            .admin()
+            .unpin("a", &fixture.domain, keys, fixture.deadline())
     };
     assert_eq!(unpinned(&[one, other]).await, Ok(1));
     assert_eq!(fixture.pin_state(one).await, Some(Pin::None));
     assert_eq!(fixture.pin(&[other]).await, [PinOutcome::Done]);
     fixture
         .cluster
+        .admin()
         .purge("a", fixture.deadline())
         .await
         .unwrap();
-    assert_eq!(fixture.cluster.pins(), []);
+    assert_eq!(fixture.cluster.admin().pins(), []);
 }
 
 #[tokio::test]
@@ -159,7 +175,10 @@ async fn a_block_that_comes_back_after_its_shard_died_is_pinned_again() {
     assert_eq!(fixture.pin_state(key).await, None);
     fixture.put("kept").await;
     fixture.wait_for_pin(key, Pin::Hard).await;
-    until("the pin is known", || fixture.cluster.pins().len() == 1).await;
+    until("the pin is known", || {
+        fixture.cluster.admin().pins().len() == 1
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -178,10 +197,11 @@ async fn pin_removed_while_its_shard_is_stalled_is_released_later() {
     let soon = fixture.cluster.clock().deadline(Duration::from_secs(3));
     let unpinned = fixture
         .cluster
+        .admin()
         .unpin("a", &fixture.domain, &[key], soon)
         .await;
     assert_eq!(unpinned, Err(PinError::Request(RequestError::Deadline)));
-    assert_eq!(fixture.cluster.pins(), []);
+    assert_eq!(fixture.cluster.admin().pins(), []);
     drop(stall);
     fixture.wait_for_pin(key, Pin::None).await;
 }

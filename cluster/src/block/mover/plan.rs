@@ -158,7 +158,7 @@ impl Inner {
             turnover: 0.0,
         };
         let deadline = self.parts.clock.deadline(HOLDER_TIMEOUT);
-        let call = self.parts.writer.act(node, domain, act, blocks, deadline);
+        let call = self.parts.sender.act(node, domain, act, blocks, deadline);
         let response: Result<ProbeResponse, _> = call.await;
         response.map(|it| it.held.0).unwrap_or_default()
     }

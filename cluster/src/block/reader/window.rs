@@ -20,7 +20,7 @@ use crate::block::telemetry;
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a window's blocks are, which determines how their holders are found.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(in crate::block) enum Selection<'a> {
     /// Blocks whose chain is unknown.
     Loose,
@@ -48,23 +48,7 @@ pub(in crate::block) struct Window<'a> {
     pub(in crate::block) deadline: Deadline,
 }
 
-impl<'a> Window<'a> {
-    /// A window that is a whole read.
-    pub(in crate::block) const fn whole(
-        domain: &'a Domain,
-        addresses: &'a [BlockAddress],
-        selection: Selection<'a>,
-        deadline: Deadline,
-    ) -> Self {
-        Self {
-            domain,
-            addresses,
-            selection,
-            counted_by: CountedBy::Window,
-            deadline,
-        }
-    }
-
+impl Window<'_> {
     /// The chain that ends with exactly the window's blocks, if there is one.
     fn chain(&self) -> Option<&[BlockAddress]> {
         match self.selection {
@@ -193,7 +177,7 @@ impl Inner {
         for want in &mut wants {
             want.is_counted = window.counted_by == CountedBy::Transfer;
         }
-        let ticket = self.writer.local.begin_copy();
+        let ticket = self.local.begin_copy();
         let fetched = self
             .fetcher
             .fetch(window.domain, &wants, window.deadline)
@@ -233,7 +217,7 @@ impl Inner {
         let Ok(permit) = Arc::clone(&self.copiers).try_acquire_owned() else {
             return;
         };
-        let local = self.writer.local.clone();
+        let local = self.local.clone();
         let terms = WriteTerms::for_copy(ticket, self.parts.clock.deadline(COPY_TIMEOUT));
         // Bounded by the number of permits and by its deadline.
         tokio::spawn(async move {

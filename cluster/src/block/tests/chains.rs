@@ -4,7 +4,6 @@ use ultrakv_cache::placement::Affinity;
 
 use super::moves::until_drained;
 use super::*;
-use crate::block::branch::Branch;
 use crate::block::reader::{CountedBy, ReadRequest, Selection, Window};
 
 const HEAD: usize = 20;
@@ -16,6 +15,16 @@ fn prompt(seed: u32, blocks: usize) -> Vec<BlockAddress> {
     let own = seed.to_le_bytes();
     let names = (0..blocks).map(|depth| if depth < HEAD { &b"system"[..] } else { &own });
     ultrakv_cache::Namespace::new(&domain, "model", &[]).chain(names)
+}
+
+const fn branch_of(chain: &[BlockAddress], first: usize) -> Branch<'_> {
+    Branch {
+        chain,
+        first,
+        block_bytes: 1,
+        affinity: Affinity::None,
+        is_attachment: false,
+    }
 }
 
 impl Fixture {
@@ -41,10 +50,16 @@ impl Fixture {
         }
     }
 
-    async fn locate(&self, at: usize, chain: &[BlockAddress], start: usize) -> ChainLocation {
+    async fn locate(&self, at: usize, chain: &[BlockAddress], start: usize) -> Locations {
         let router = &self.members[at].router;
         let domain = self.domain(at, 1);
-        let found = router.locate_chain(&domain, (chain, start), Affinity::None, self.deadline(at));
+        let place_for = Some(Affinity::None);
+        let lookup = Lookup::Prefix {
+            chain,
+            start,
+            place_for,
+        };
+        let found = router.locate(&domain, lookup, self.deadline(at));
         found.await.unwrap()
     }
 
@@ -71,8 +86,23 @@ impl Fixture {
             )
         });
         let puts: Vec<_> = puts.collect();
-        let stored = router.store_chain(&domain, chain, &puts, affinity, self.deadline(at));
-        assert!(!stored.await.unwrap().contains(&Stored::NotAdmitted));
+        let mut rest = puts.as_slice();
+        while let Some(put) = rest.first() {
+            let branch = Branch {
+                block_bytes: put.header.payload_bytes,
+                affinity,
+                ..branch_of(chain, chain.len() - rest.len())
+            };
+            let writer = router.write(&domain, Placement::Branch(branch), self.deadline(at));
+            let mut writer = writer.await.unwrap();
+            let part;
+            (part, rest) = rest.split_at(rest.len().min(writer.room()));
+            for run in part.chunks(router.inner.parts.options.frame_blocks_max) {
+                let stored = writer.put(run, self.deadline(at)).await;
+                assert!(!stored.unwrap().contains(&Stored::NotAdmitted));
+            }
+            writer.publish(0, self.deadline(at)).await;
+        }
     }
 
     async fn store_prompts(&self, count: u32, affinity: Affinity) -> Vec<Vec<BlockAddress>> {
@@ -270,8 +300,7 @@ async fn few_records_lead_to_every_block_and_to_none_that_is_gone() {
                 .len(),
             901
         );
-        let found = router.exists(&domain, chain, None, deadline).await.unwrap();
-        assert_eq!(found.prefix_blocks(), 901);
+        assert_eq!(router.match_prefix(&domain, chain, deadline).await, Ok(901));
     }
 }
 
@@ -286,7 +315,11 @@ async fn a_lookup_promises_nothing_of_a_node_that_does_not_respond() {
     assert_eq!(fixture.locate(A, &chain[..2], 0).await.holders, []);
     fixture.map.set(B, NodeAvailability::Up);
     assert_eq!(
-        fixture.locate(A, &chain, 0).await.holders,
+        fixture
+            .locate(A, &chain, 0)
+            .await
+            .leading()
+            .collect::<Vec<_>>(),
         [node(B); LENGTH]
     );
     fixture.net.cut.lock().insert(node(B));
@@ -315,17 +348,10 @@ async fn new_chains_stop_probing_peers_that_respond_late() {
 async fn branch_continues_locally_when_its_node_fails() {
     let fixture = Fixture::with_blocks(options(), 4_096).await;
     fixture.map.retarget(&[B]);
-    let (router, domain) = (&fixture.members[A].router.inner, fixture.domain(A, 1));
+    let (router, domain) = (&fixture.members[A].router, fixture.domain(A, 1));
     let chain = prompt(1, 1);
-    let branch = Branch::open(
-        router,
-        &domain,
-        &chain,
-        0,
-        1,
-        Affinity::None,
-        fixture.deadline(A),
-    );
+    let placement = Placement::Branch(branch_of(&chain, 0));
+    let branch = router.write(&domain, placement, fixture.deadline(A));
     let mut branch = branch.await.unwrap();
     fixture.net.cut.lock().insert(node(B));
     let stored = branch
@@ -404,7 +430,7 @@ async fn a_chain_stored_in_pieces_stays_whole_and_is_read_with_gaps_from_another
     let hits = async || fixture.members[A].cache.stats(deadline).await.unwrap()[0].hits;
     assert_eq!(hits().await, 0, "only the transfer counts");
     let domain = fixture.domain(C, 1);
-    let request = ReadRequest::new(&domain, &chain[..100], &[], fixture.deadline(C));
+    let request = ReadRequest::of_chain(&domain, &chain[..100], &[], fixture.deadline(C));
     let router = &fixture.members[C].router.inner;
     router.count_use(&request, &chain).await.unwrap();
     // Each poll is a round trip through the shard, and fails at the deadline.

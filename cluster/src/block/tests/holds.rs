@@ -94,8 +94,14 @@ async fn blocks_of_another_domain_are_inaccessible_even_with_their_keys() {
     assert_eq!(router.remove(&thief, &blocks, deadline).await, Ok(0));
     let outcomes = router.pin(&thief, &blocks, Pin::Hard, deadline).await;
     assert_eq!(outcomes, Ok(vec![PinOutcome::Absent; 4]));
-    let exists = router.exists(&thief, &blocks, Some(1_000), deadline).await;
-    assert_eq!(exists.unwrap().present, [false; 4]);
+    let exists = router
+        .locate(
+            &thief,
+            Lookup::named(&blocks, Intent::Lease(1_000)),
+            deadline,
+        )
+        .await;
+    assert_eq!(exists.unwrap().are_cached(), [false; 4]);
     assert_eq!(pinned(&fixture, B).await + pinned(&fixture, C).await, 0);
     for at in [A, B, C] {
         fixture.reads_all(at, &blocks).await;
@@ -114,12 +120,16 @@ async fn lease_keeps_blocks_on_their_holders_until_it_expires() {
     let (router, domain) = (&fixture.members[A].router, fixture.domain(A, 1));
 
     let hint = router
-        .exists(&domain, &requested, None, fixture.deadline(A))
+        .locate(
+            &domain,
+            Lookup::named(&requested, Intent::Read),
+            fixture.deadline(A),
+        )
         .await
         .unwrap();
     let expected = [true, true, true, true, true, true, false, true];
     assert_eq!(
-        (hint.present.as_slice(), hint.prefix_blocks()),
+        (hint.are_cached().as_slice(), hint.leading().count()),
         (&expected[..], 6)
     );
     assert_eq!(hint.held.len(), 3);
@@ -134,11 +144,15 @@ async fn lease_keeps_blocks_on_their_holders_until_it_expires() {
     assert_eq!(leases().await, 0, "a hint costs no hop");
 
     let leased = router
-        .exists(&domain, &requested, Some(300), fixture.deadline(A))
+        .locate(
+            &domain,
+            Lookup::named(&requested, Intent::Lease(300)),
+            fixture.deadline(A),
+        )
         .await
         .unwrap();
     assert_eq!(
-        (leased.present.as_slice(), leased.held.len()),
+        (leased.are_cached().as_slice(), leased.held.len()),
         (&expected[..], 3)
     );
     assert_eq!(leases().await, 3);
@@ -153,10 +167,14 @@ async fn lease_keeps_blocks_on_their_holders_until_it_expires() {
     // A block whose holder does not confirm the lease counts as absent.
     fixture.net.cut.lock().insert(node(B));
     let leased = router
-        .exists(&domain, &requested, Some(300), fixture.deadline(A))
+        .locate(
+            &domain,
+            Lookup::named(&requested, Intent::Lease(300)),
+            fixture.deadline(A),
+        )
         .await
         .unwrap();
-    assert_eq!(leased.prefix_blocks(), 3);
+    assert_eq!(leased.leading().count(), 3);
 }
 
 #[tokio::test]
@@ -166,11 +184,17 @@ async fn a_writer_sees_its_unlisted_block_only_until_it_is_removed() {
     let blocks = chain_at(&fixture, B, 0, 1);
     fixture.put_chain(A, &blocks).await;
     let (router, domain) = (&fixture.members[A].router, fixture.domain(A, 1));
-    let exists = || router.exists(&domain, &blocks, None, fixture.deadline(A));
-    assert_eq!(exists().await.unwrap().present, [true]);
+    let exists = || {
+        router.locate(
+            &domain,
+            Lookup::named(&blocks, Intent::Read),
+            fixture.deadline(A),
+        )
+    };
+    assert_eq!(exists().await.unwrap().are_cached(), [true]);
     assert_eq!(
         router.remove(&domain, &blocks, fixture.deadline(A)).await,
         Ok(1)
     );
-    assert_eq!(exists().await.unwrap().present, [false]);
+    assert_eq!(exists().await.unwrap().are_cached(), [false]);
 }

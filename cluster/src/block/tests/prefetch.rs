@@ -131,10 +131,12 @@ async fn a_chain_that_is_read_piece_by_piece_is_read_ahead() {
     fixture.until_listed(&chain, 1).await;
     // The existence check teaches the prefetcher the order of the blocks.
     let domain = fixture.domain(A, 1);
-    let request = fixture.members[A]
-        .router
-        .exists(&domain, &chain, None, fixture.deadline(A));
-    assert_eq!(request.await.unwrap().prefix_blocks(), 12);
+    let request = fixture.members[A].router.locate(
+        &domain,
+        Lookup::named(&chain, Intent::Read),
+        fixture.deadline(A),
+    );
+    assert_eq!(request.await.unwrap().leading().count(), 12);
     fixture.reads_all(A, &chain[..2]).await;
     report(&fixture, A, |report| report.read_ahead.stored_blocks >= 2).await;
     assert!(fixture.held(A, &chain[2..4]).await == 2);

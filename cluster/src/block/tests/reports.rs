@@ -255,7 +255,7 @@ impl Model {
             holders.map(move |holder| {
                 let form = Form::new(Tier::Host, codec(number).code());
                 assert_eq!(Some(holder.form), form, "listed in another form");
-                (usize::from(holder.life.shard), number)
+                (usize::from(holder.incarnation.shard), number)
             })
         };
         (0..KEYS).flat_map(of).collect()

@@ -37,7 +37,16 @@ async fn remove_at(restarted: &Node) -> Result<usize, RequestError> {
 async fn deletion_fails_until_the_disk_is_loaded() {
     let folder = tempfile::tempdir().unwrap();
     let plan = plan();
-    let disk = Disk::open(folder.path(), Some(64 << 20), BYTES_MAX, plan.clock.clone()).unwrap();
+    let disk = Disk::open(
+        folder.path(),
+        &ultrakv_config::PersistenceSettings {
+            bytes_max: Some(64 << 20),
+            ..Default::default()
+        },
+        BYTES_MAX,
+        plan.clock.clone(),
+    )
+    .unwrap();
     let restarted = Node::start_in(plan, Some(disk.clone()), Gpus::default(), None)
         .await
         .unwrap();

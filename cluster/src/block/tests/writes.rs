@@ -2,7 +2,6 @@
 
 use std::assert_matches;
 
-use ultrakv_actors::{PutError, RequestError};
 use ultrakv_cache::{DomainLocation, EntryOwner, PutRefusal, Quota};
 
 use super::*;
@@ -16,7 +15,7 @@ async fn write_reports_its_copy_count_or_that_the_block_is_known() {
     .await;
     let blocks = chain_at(&fixture, B, 0, 2);
     let (router, domain) = (&fixture.members[A].router, fixture.domain(A, 1));
-    let all = router.store_encoded(
+    let all = router.store(
         &domain,
         block(&blocks[0], None),
         Ack::All,
@@ -27,7 +26,7 @@ async fn write_reports_its_copy_count_or_that_the_block_is_known() {
         fixture.held(B, &blocks[..1]).await + fixture.held(C, &blocks[..1]).await,
         2
     );
-    let again = router.store_encoded(
+    let again = router.store(
         &domain,
         block(&blocks[0], None),
         Ack::All,
@@ -74,16 +73,14 @@ async fn ack_committed_returns_when_every_node_finds_the_block() {
             .parts
             .clock
             .deadline(Duration::from_millis(200));
-        let late = router
-            .store_encoded(&domain, put(), Ack::Committed, soon)
-            .await;
+        let late = router.store(&domain, put(), Ack::Committed, soon).await;
         assert!(
             matches!(late, Err(PutError::Request(_))) || late == Ok(Stored::Copies(1)) && at == B,
             "{late:?}"
         );
         assert!(!fixture.holders(&blocks[0]).contains(&node(at)));
         fixture.members[at].log_sink.held.send_replace(false);
-        let again = router.store_encoded(&domain, put(), Ack::Committed, fixture.deadline(A));
+        let again = router.store(&domain, put(), Ack::Committed, fixture.deadline(A));
         assert_eq!(again.await, Ok(Stored::Known));
         assert!(fixture.holders(&blocks[0]).contains(&node(at)));
     }
@@ -111,9 +108,13 @@ async fn writer_finds_its_blocks_before_the_directory_lists_them() {
     assert_eq!(found.unwrap().len(), 20);
     fixture.reads_all(A, &blocks).await;
     let exists = router
-        .exists(&domain, &blocks, Some(100), fixture.deadline(A))
+        .locate(
+            &domain,
+            Lookup::named(&blocks, Intent::Lease(100)),
+            fixture.deadline(A),
+        )
         .await;
-    assert_eq!(exists.unwrap().prefix_blocks(), 20);
+    assert_eq!(exists.unwrap().leading().count(), 20);
     assert_eq!(fixture.members[A].directory.stats().records, 0);
 }
 

@@ -168,7 +168,7 @@ impl EntryShard {
             .slot_states
             .live_members_after(&self.live_members)
         {
-            if live_members.lives != self.live_members.lives
+            if live_members.incarnations != self.live_members.incarnations
                 || live_members.alive != self.live_members.alive
             {
                 // The action that the plan requires may have changed for any slot.

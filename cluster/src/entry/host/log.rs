@@ -4,6 +4,7 @@
 //! The image is always current. So a full queue and an I/O error have one remedy: the file is rewritten from it. Compaction
 //! writes a copy of the image too, but beside the writer.
 
+mod marker;
 mod namespaces;
 mod tasks;
 #[cfg(test)]
@@ -26,11 +27,11 @@ use ultrakv_cluster_protocol::metadata::{EntryLogState, View};
 use ultrakv_cluster_protocol::replica::{LogImage, LogRecord, Record};
 use ultrakv_wire::NodeId;
 
+pub(crate) use self::marker::Marker;
 use self::namespaces::{Filter, Namespace, Namespaces};
 pub(super) use self::waiters::WaiterKind;
 use self::waiters::Waiters;
 use super::EntryHost;
-use crate::storage::Marker;
 
 const READY: &str = "ultrakv_entry_log_ready";
 const KIBIBYTES: &str = "ultrakv_entry_log_kibibytes";

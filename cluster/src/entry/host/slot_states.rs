@@ -29,7 +29,7 @@ pub struct SlotState {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LiveMembers {
     /// The incarnations of this node's shards that the metadata lists, by shard.
-    pub lives: BTreeMap<usize, BootId>,
+    pub incarnations: BTreeMap<usize, BootId>,
     /// Nodes that may be given slots.
     pub alive: BTreeSet<NodeId>,
     /// Purged domain generations, whose entries are invalid.
@@ -196,7 +196,7 @@ impl SlotStates {
     /// Replaces the live members, and returns whether anything changed. Domains that were retired locally stay retired.
     pub(super) fn set_live_members(&self, live_members: LiveMembers) -> bool {
         let known = self.live_members();
-        if known.lives == live_members.lives
+        if known.incarnations == live_members.incarnations
             && known.alive == live_members.alive
             && known.retired.is_superset(&live_members.retired)
         {

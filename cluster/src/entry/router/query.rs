@@ -13,19 +13,20 @@ use futures::future::join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::{Deadline, Domain};
-use ultrakv_cache::SLOT_COUNT;
-use ultrakv_cluster_protocol::replica::Key;
-use ultrakv_cluster_transport::AddressBook as _;
+use ultrakv_cache::{INTERNAL_PREFIX, SLOT_COUNT};
+use ultrakv_cluster_protocol::replica::{Key, OnlyIf};
 use ultrakv_cluster_transport::peer::PeerMessage;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
-use super::{EntryError, EntryRouter, WAIT_MS_MAX};
+use super::{EntryAck, EntryError, EntryRouter, WAIT_MS_MAX};
 use crate::entry::host::{EntryCounts, Names, SLOT_SHIFT, Scan, packed};
-use crate::handle::ClusterHandle;
 
 /// How long a node may take to respond to a query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The names that a deletion of all own entries lists at a time.
+const DELETE_SCAN_COUNT: usize = 1_024;
 
 /// The limit on slots that one call of a scan covers.
 const SCAN_SLOTS_MAX: u16 = 4_096;
@@ -175,10 +176,11 @@ impl EntryRouter {
             .collect()
     }
 
-    /// As [`ClusterHandle::entry_scan`], returns the next cursor and some names of a domain's entries, but only for these slots.
+    /// The next cursor, and some names of the domain's entries in these slots. Cursor 0 starts and ends a scan, and `count` is a hint.
+    /// A name that exists throughout a scan is returned exactly once.
     ///
     /// # Errors
-    /// As [`ClusterHandle::entry_scan`].
+    /// [`EntryError::Unavailable`] if the slot at the cursor cannot be read. The cursor stays valid.
     pub async fn scan(
         &self,
         (domain, slots): (&Domain, EntrySlots),
@@ -252,71 +254,53 @@ impl EntryRouter {
     }
 }
 
-impl ClusterHandle {
-    /// The next cursor, and some names of the domain's entries on all nodes. Cursor 0 starts and ends a scan, and `count` is a hint.
-    /// A name that exists throughout a scan is returned exactly once.
+impl EntryRouter {
+    /// Publishes the address of this node's RESP listener to the other nodes.
+    pub fn set_resp_address(&self, address: SocketAddr) {
+        *self.inner.shared.resp_address.lock() = Some(address);
+    }
+
+    /// The address to which another node's RESP listener is bound.
+    pub(crate) async fn resp_address_of(
+        &self,
+        node: NodeId,
+        deadline: Deadline,
+    ) -> Option<SocketAddr> {
+        let response = self.query::<Option<String>>(node, Query::RespAddress, deadline);
+        response.await.flatten()?.parse().ok()
+    }
+
+    /// Deletes a domain's cached responses and conversations, and returns their number.
     ///
     /// # Errors
-    /// [`EntryError::Unavailable`] if the slot at the cursor cannot be read. The cursor stays valid.
-    pub async fn entry_scan(
+    /// If a slot cannot be read or written.
+    pub async fn delete_own(
         &self,
         domain: &Domain,
-        cursor: u64,
-        count: usize,
         deadline: Deadline,
-    ) -> Result<(u64, Vec<Bytes>), EntryError> {
-        self.inner
-            .entries
-            .scan((domain, EntrySlots::All), cursor, count, deadline)
-            .await
-    }
-
-    /// Publishes the address of this node's RESP listener, for [`ClusterHandle::slot_owners`] on other nodes.
-    pub fn set_resp_address(&self, address: SocketAddr) {
-        *self.inner.entries.inner.shared.resp_address.lock() = Some(address);
-    }
-
-    /// Returns the owner of every slot, in order. Each other owner is queried for its RESP address, for at most a second.
-    pub async fn slot_owners(&self, deadline: Deadline) -> Vec<SlotOwner> {
-        let me = self.node_id();
-        let mut owners: Vec<SlotOwner> = Vec::new();
-        let mut nodes = BTreeSet::new();
-        for range in self.slots().ranges {
-            let node = range.owner.unwrap_or(me);
-            nodes.insert(node);
-            match owners.last_mut() {
-                Some(previous) if previous.node == node => previous.last = range.last,
-                _ => owners.push(SlotOwner {
-                    first: range.first,
-                    last: range.last,
-                    node,
-                    address: None,
-                }),
+    ) -> Result<usize, EntryError> {
+        let entries = self.with_ack(EntryAck::DiskIfWorking);
+        let mut deleted = 0;
+        for slots in [EntrySlots::All, EntrySlots::Copies] {
+            let mut next = Some(0);
+            while let Some(cursor) = next {
+                let (cursor, names) = entries
+                    .scan((domain, slots), cursor, DELETE_SCAN_COUNT, deadline)
+                    .await?;
+                let own = names
+                    .iter()
+                    .filter(|name| name.starts_with(INTERNAL_PREFIX));
+                for names in Vec::from_iter(own).chunks(64) {
+                    let deletions = names
+                        .iter()
+                        .map(|name| entries.delete(domain, name, OnlyIf::Always, deadline));
+                    let existed = futures::future::try_join_all(deletions).await?;
+                    deleted += existed.into_iter().filter(|existed| *existed).count();
+                }
+                next = Some(cursor).filter(|cursor| *cursor != 0);
             }
         }
-        nodes.remove(&me);
-        let mut queries = Vec::with_capacity(nodes.len());
-        for node in nodes {
-            queries.push(async move { (node, self.resp_address_of(node, deadline).await) });
-        }
-        let addresses: BTreeMap<_, _> = join_all(queries).await.into_iter().collect();
-        for owner in &mut owners {
-            owner.address = addresses.get(&owner.node).copied().flatten();
-        }
-        owners
-    }
-
-    async fn resp_address_of(&self, node: NodeId, deadline: Deadline) -> Option<SocketAddr> {
-        let entries = &self.inner.entries;
-        let response = entries.query::<Option<String>>(node, Query::RespAddress, deadline);
-        let mut address: SocketAddr = response.await.flatten()?.parse().ok()?;
-        if address.ip().is_unspecified() {
-            let known = self.inner.control_addresses.addresses(node);
-            // A listener on 0.0.0.0 is not reachable over IPv6.
-            let usable = known.iter().find(|it| it.is_ipv4() || address.is_ipv6())?;
-            address.set_ip(usable.ip());
-        }
-        Some(address)
+        Ok(deleted)
     }
 }
 

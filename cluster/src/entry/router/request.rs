@@ -117,23 +117,6 @@ impl EntryRefusal {
             Self::DiskUnavailable => "entry_disk_unavailable",
         }
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::TooLarge => "store a smaller value: name and value together are limited to 1 MiB",
-            Self::Full => {
-                "delete stored work or kept entries, or raise cache.entry_bytes_max or the service's bytes_max"
-            }
-            Self::Exhausted => {
-                "use another name; only a fault or millions of years of writes can cause this"
-            }
-            Self::DiskUnavailable => {
-                "check the nodes' logs for disk errors, and that none is ephemeral or older than 0.4.0"
-            }
-        }
-    }
 }
 
 /// Why an entry was not read or written. This never means that the entry is absent.
@@ -173,21 +156,6 @@ impl EntryError {
             Self::Refused(why) => why.code(),
             Self::Conflict { .. } => "entry_conflict",
             Self::DomainPurged => "domain_purged",
-        }
-    }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Request(error) => error.hint(),
-            Self::Unavailable => {
-                "retry after a moment: a failover is in progress, or the cluster has no quorum"
-            }
-            Self::OutcomeUnknown(_) => "read the entry before you write it again",
-            Self::Refused(why) => why.hint(),
-            Self::Conflict { .. } => "read the entry and decide again",
-            Self::DomainPurged => "look up the service's domain again, then repeat the write",
         }
     }
 }

@@ -89,12 +89,12 @@ impl Register {
             while let Some((live_members, slot_states)) = receiver.recv().await {
                 number += 1;
                 tokio::time::sleep(Duration::from_millis(number % 3)).await;
-                listener.set_roll(live_members);
+                listener.set_live_members(live_members);
                 listener.learn(slot_states);
             }
         });
         let register = Arc::clone(self);
-        let mut incarnations = host.lives();
+        let mut incarnations = host.incarnations();
         tokio::spawn(async move {
             loop {
                 let now: Vec<_> = incarnations.borrow_and_update().clone();
@@ -186,7 +186,7 @@ impl Register {
                 .iter()
                 .filter(|((node, _), _)| node == id);
             let live_members = LiveMembers {
-                lives: incarnations
+                incarnations: incarnations
                     .map(|((_, shard), incarnation)| (*shard, incarnation.boot))
                     .collect(),
                 alive: state.alive.clone(),

@@ -112,28 +112,4 @@ impl CertsError {
             Self::Crypto { .. } => "certs_crypto",
         }
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Missing { .. } => {
-                "make it with `ultrakv certs init` (authority) or `ultrakv certs node` (node)"
-            }
-            Self::Io { .. } => "check the path, its permissions and the free disk space",
-            Self::Exists { .. } => "choose another folder, or overwrite it with --force",
-            Self::KeyTooOpen { .. } => {
-                "chmod 600 the key, and make a new one if others may have read it"
-            }
-            Self::NotPem { .. } => "check that the file is the one that `ultrakv certs` wrote",
-            Self::Expired { .. } => "renew it with `ultrakv certs renew`",
-            Self::NotYetValid { .. } => "check the clocks of this machine and the one that made it",
-            Self::WrongKey { .. } => "copy the certificate and the key from the same node",
-            Self::WrongAuthority { .. } => {
-                "use the ca.pem of the authority that signed it, in the same cluster"
-            }
-            Self::WrongSubject { .. } => "check that this is the right certificate file",
-            Self::Crypto { .. } => "report it with the version of this build",
-        }
-    }
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use tempfile::TempDir;
 use ultrakv_actors::{Clock, UnixMs};
+use ultrakv_base::errors;
 use ultrakv_wire::NodeId;
 
 use super::*;
@@ -42,7 +43,7 @@ fn add_node(ca: &Path, out: &Path, subject: &Subject, days: u32) {
 
 fn code(folder: &Path, at: UnixMs) -> &'static str {
     let error = Credentials::load(folder, at).unwrap_err();
-    assert!(!error.hint().is_empty() && !error.to_string().is_empty());
+    assert!(!errors::hint(error.code()).is_empty() && !error.to_string().is_empty());
     error.code()
 }
 

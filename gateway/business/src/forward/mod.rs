@@ -217,7 +217,8 @@ impl Forwarder {
         let read = async || {
             Some(
                 self.cluster
-                    .entry_get(domain, &name, deadline)
+                    .entries()
+                    .get(domain, &name, deadline)
                     .await
                     .ok()??
                     .version,
@@ -232,7 +233,8 @@ impl Forwarder {
         };
         match self
             .cluster
-            .entry_put(domain, &name, Bytes::new(), options, deadline)
+            .entries()
+            .put(domain, &name, Bytes::new(), options, deadline)
             .await
         {
             Ok(version) => Some(version),
@@ -377,7 +379,8 @@ impl Forwarder {
             .min(fetch.deadline);
         let found = self
             .cluster
-            .entry_get(&fetch.domain, &name(key), deadline)
+            .entries()
+            .get(&fetch.domain, &name(key), deadline)
             .await;
         let found = found.ok()??;
         let cached = CachedResponse::decode(&found.value)?;
@@ -395,7 +398,8 @@ impl Forwarder {
         let name = name(key);
         let put = self
             .cluster
-            .entry_put(&fetch.domain, &name, value, options, deadline);
+            .entries()
+            .put(&fetch.domain, &name, value, options, deadline);
         if let Err(error) = put.await {
             tracing::warn!(code = error.code(), "could not cache an upstream response");
             self.withdraw(fetch, key).await;
@@ -407,7 +411,8 @@ impl Forwarder {
         let deadline = self.cluster.clock().deadline(self.cache_timeout);
         if !matches!(
             self.cluster
-                .entry_get(&fetch.domain, &name(key), deadline)
+                .entries()
+                .get(&fetch.domain, &name(key), deadline)
                 .await,
             Ok(None)
         ) {
@@ -418,9 +423,10 @@ impl Forwarder {
     async fn forget(&self, fetch: &Fetch, key: &[u8; 32]) {
         let deadline = self.cluster.clock().deadline(self.cache_timeout);
         let name = name(key);
-        let forgotten = self
-            .cluster
-            .entry_delete(&fetch.domain, &name, OnlyIf::Always, deadline);
+        let forgotten =
+            self.cluster
+                .entries()
+                .delete(&fetch.domain, &name, OnlyIf::Always, deadline);
         if let Err(error) = forgotten.await {
             tracing::warn!(
                 code = error.code(),

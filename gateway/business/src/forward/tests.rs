@@ -1,6 +1,7 @@
 //! Tests of the HTTP cache on one node with a real upstream server: the calls that reach it, and the responses while it is down.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use ultrakv_cluster::storage::Folders;
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -72,7 +73,9 @@ async fn rig() -> Rig {
     let node = Node::start(NodePlan::from_settings(&settings.cache).unwrap());
     let node = node.await.expect("a node");
     let plan = ClusterPlan::from_settings(&settings, "0.0.0-test");
-    let cluster = ClusterHandle::start(plan, &node).await.expect("a cluster");
+    let cluster = ClusterHandle::start(plan, Folders::default(), &node)
+        .await
+        .expect("a cluster");
 
     let service = Service::default();
     // A lookup that times out is a miss, and these tests count every upstream call.
@@ -111,7 +114,7 @@ async fn target(service: &Service) -> Target {
 impl Rig {
     fn get(&self, path: &str) -> Fetch {
         Fetch {
-            domain: self.cluster.domain("default", None).unwrap(),
+            domain: self.cluster.services().domain("default", None).unwrap(),
             target: self.target.clone(),
             method: Method::GET,
             path: path.to_owned(),
@@ -181,7 +184,7 @@ async fn services_do_not_share_cached_responses() {
     let rig = rig().await;
     assert_eq!(rig.body("/kept").await, "1");
     let mut other = rig.get("/kept");
-    other.domain = rig.cluster.domain("other", None).unwrap();
+    other.domain = rig.cluster.services().domain("other", None).unwrap();
     assert_eq!(rig.send(other).await.0, "2");
 }
 

@@ -153,7 +153,6 @@ pub(super) async fn json_of(response: Response) -> Result<(StatusCode, Value), P
     let bytes = bytes.map_err(|_| {
         let detail = format!("the file has more than {FILE_BYTES_MAX} bytes");
         Problem::new(StatusCode::BAD_GATEWAY, "file_too_large", detail)
-            .hint("download it from the service's own port")
     })?;
     if media_type.starts_with("application/json")
         && let Ok(value) = serde_json::from_slice(&bytes)

@@ -206,7 +206,7 @@ impl Endpoint {
             values,
             found,
             ttl: match kept {
-                Some(_) => call.state.settings.lifecycle().work_retention,
+                Some(_) => call.state.settings.lifecycle.work_retention,
                 None => Some(call.ttl()),
             },
             deadline: call.deadline,
@@ -295,5 +295,4 @@ impl From<Problem> for AttemptError {
 
 pub(crate) fn not_found() -> Problem {
     Problem::not_found("not_there", "there is no resource with that id")
-        .hint("check the id; the resource may have expired")
 }

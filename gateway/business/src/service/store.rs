@@ -60,7 +60,7 @@ impl<'a> ServiceStore<'a> {
     ) -> Result<Self, Problem> {
         Ok(Self {
             cluster,
-            domain: cluster.domain(service, None)?,
+            domain: cluster.services().domain(service, None)?,
             deadline,
         })
     }
@@ -72,7 +72,8 @@ impl<'a> ServiceStore<'a> {
     pub(crate) async fn find(&self, name: &str) -> Result<Option<Found>, EntryError> {
         let found = self
             .cluster
-            .entry_get(&self.domain, &key(name), self.deadline)
+            .entries()
+            .get(&self.domain, &key(name), self.deadline)
             .await?;
         // An unreadable value was written by other code or in another format, and counts as absent.
         Ok(found.and_then(|entry| {
@@ -102,7 +103,7 @@ impl<'a> ServiceStore<'a> {
         };
         let value = Bytes::from(value.to_string());
         let key = key(name);
-        let entries = self.cluster.entries(match put_options.class {
+        let entries = self.cluster.entries().with_ack(match put_options.class {
             EntryClass::Kept => EntryAck::DiskIfWorking,
             EntryClass::Cached => EntryAck::All,
         });
@@ -113,7 +114,8 @@ impl<'a> ServiceStore<'a> {
     /// Deletes the value under a name, and returns whether there was one.
     pub(crate) async fn delete(&self, name: &str) -> Result<bool, EntryError> {
         self.cluster
-            .entry_delete(&self.domain, &key(name), OnlyIf::Always, self.deadline)
+            .entries()
+            .delete(&self.domain, &key(name), OnlyIf::Always, self.deadline)
             .await
     }
 

@@ -28,6 +28,7 @@ impl Tasks {
         let room = self
             .records()
             .cluster()
+            .admin()
             .room_to_keep(service, bytes, deadline);
         let room = room.await.map_err(EntryError::from)?;
         let mut fits = room.is_enough;

@@ -125,7 +125,7 @@ impl Attempt {
         let Some(work) = self.tasks.work(&record.kind) else {
             let detail = format!("this node does not support tasks of kind `{}`", record.kind);
             let hint = "run the same version on all nodes";
-            return Err(Fault::new("task_kind_unknown", detail, hint).into());
+            return Err(Fault::new("task_kind_unknown", detail).hint(hint).into());
         };
         let read = insist!(self.tasks, deadline => async {
             let input = self.tasks.input(&self.service, record, deadline).await?;
@@ -135,7 +135,7 @@ impl Attempt {
         let (input, saved) = match read {
             Ok(read) => read,
             Err(error @ TaskError::Unreadable) => {
-                return Err(Fault::new(error.code(), error.to_string(), error.hint()).into());
+                return Err(Fault::new(error.code(), error.to_string()).into());
             }
             Err(_) => return Err(Stop::Lost),
         };
@@ -152,7 +152,7 @@ impl Attempt {
         work.await.unwrap_or_else(|_panic| {
             let detail = "the task failed with an internal error";
             let hint = "report this with the task id; the node's log has the cause";
-            Err(Fault::new("task_broke_off", detail, hint).into())
+            Err(Fault::new("task_broke_off", detail).hint(hint).into())
         })
     }
 
@@ -202,7 +202,7 @@ impl Attempt {
             Ok(files) => (files, fault),
             // The files are too large or entry storage is full, so a retry would fail too.
             Err(error) => {
-                let fault = Fault::new(error.code(), error.to_string(), error.hint());
+                let fault = Fault::new(error.code(), error.to_string());
                 (Vec::new(), Some(fault))
             }
         };
@@ -278,11 +278,11 @@ impl Attempt {
 fn interrupted() -> Fault {
     let detail = "the node that ran the task was lost, and the task must not be started twice";
     let hint = "check what the task already did, then create a new one";
-    Fault::new("task_interrupted", detail, hint)
+    Fault::new("task_interrupted", detail).hint(hint)
 }
 
 fn gave_up() -> Fault {
     let detail = format!("{DEATHS_MAX} nodes were lost while running the task");
     let hint = "find the cause in those nodes' logs, fix it, then create the task again";
-    Fault::new("task_given_up", detail, hint)
+    Fault::new("task_given_up", detail).hint(hint)
 }

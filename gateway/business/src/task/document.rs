@@ -328,7 +328,7 @@ impl Work for Writer {
                 .await
                 .map_err(|error| match error {
                     TaskError::Entry(_) => Stop::Later(BUSY_WAIT_MAX),
-                    error => Fault::new(error.code(), error.to_string(), error.hint()).into(),
+                    error => Fault::new(error.code(), error.to_string()).into(),
                 })?;
             let progressed = |part| job.progressed(part);
             let written = writer.write_full(&job.service, order, deadline, progressed);

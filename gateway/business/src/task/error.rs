@@ -75,32 +75,6 @@ impl TaskError {
             Self::Entry(error) => error.code(),
         }
     }
-
-    /// Returns advice on how to resolve the error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Full => "wait for a task to end, or cancel one",
-            Self::Missing => {
-                "check the id in the service's task list; the task may have been deleted or have expired"
-            }
-            Self::FileMissing => {
-                "wait for the task to end; its status lists the files that it produced"
-            }
-            Self::Over => "create a new task; an ended task cannot be changed",
-            Self::Unpausable => "cancel it or let it finish; only workflows can be paused",
-            Self::NotPaused => "pause it first",
-            Self::WorkflowMissing => "list the service's workflows to find a valid id",
-            Self::ShelfFull => "delete a workflow that is no longer used",
-            Self::TooLarge => "split the work into smaller tasks",
-            Self::Contended => "retry after the time in Retry-After",
-            Self::Unreadable => {
-                "run the same version on all nodes; if they already do, report this"
-            }
-            Self::Service(error) => error.hint(),
-            Self::Entry(error) => error.hint(),
-        }
-    }
 }
 
 impl From<TaskError> for Problem {
@@ -120,7 +94,7 @@ impl From<TaskError> for Problem {
             TaskError::Contended => StatusCode::SERVICE_UNAVAILABLE,
             TaskError::Unreadable => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        let problem = Self::new(status, error.code(), error.to_string()).hint(error.hint());
+        let problem = Self::new(status, error.code(), error.to_string());
         match error {
             TaskError::Full => problem.retry_after(5),
             TaskError::Contended => problem.retry_after(1),
@@ -173,7 +147,7 @@ mod tests {
         let check = |code: &'static str, retry_after_s, status: u16, expected: Option<&str>| {
             let fault = Fault {
                 retry_after_s,
-                ..Fault::new(code, "what happened", "what to do")
+                ..Fault::new(code, "what happened").hint("what to do")
             };
             let problem = Problem::from(fault);
             assert_eq!((problem.status().as_u16(), problem.code()), (status, code));

@@ -86,13 +86,13 @@ impl Records {
 
     /// Every service that the cluster knows.
     pub(crate) fn services(&self) -> Vec<String> {
-        self.cluster.services()
+        self.cluster.services().names()
     }
 
     pub(super) fn domain(&self, service: &str) -> Result<Domain, TaskError> {
         // Headers cannot carry the first character, and the second part keeps services of one share group apart.
         let salt = format!("\u{0}{}/{service}", self.store);
-        Ok(self.cluster.domain(service, Some(&salt))?)
+        Ok(self.cluster.services().domain(service, Some(&salt))?)
     }
 
     /// Reads a record.
@@ -104,7 +104,8 @@ impl Records {
         let domain = self.domain(record.service)?;
         let found = self
             .cluster
-            .entry_get(&domain, record.name.as_bytes(), deadline);
+            .entries()
+            .get(&domain, record.name.as_bytes(), deadline);
         found.await?.map(|found| parse(&found.value)).transpose()
     }
 
@@ -146,12 +147,12 @@ impl Records {
             }
             None => None,
         };
-        let entries = self.cluster.entries(EntryAck::DiskIfWorking);
+        let entries = self.cluster.entries().with_ack(EntryAck::DiskIfWorking);
         let mut is_in_doubt = false;
         for conflict in 0..CONFLICTS_MAX {
             let domain = self.domain(record.service)?;
             let name = record.name.as_bytes();
-            let found = self.cluster.entry_get(&domain, name, deadline).await?;
+            let found = self.cluster.entries().get(&domain, name, deadline).await?;
             let (before, only_if) = match &found {
                 Some(found) => (Some(parse(&found.value)?), OnlyIf::Version(found.version)),
                 None => (None, OnlyIf::Absent),
@@ -202,7 +203,8 @@ impl Records {
         let name = record.name.as_bytes();
         let delete = self
             .cluster
-            .entry_delete(&domain, name, OnlyIf::Always, deadline);
+            .entries()
+            .delete(&domain, name, OnlyIf::Always, deadline);
         delete.await?;
         Ok(())
     }
@@ -233,7 +235,7 @@ impl Records {
             count: u32::try_from(pieces.len()).unwrap_or(u32::MAX),
             bytes: to_u64(bytes.len()),
         };
-        let entries = self.cluster.entries(EntryAck::DiskIfWorking);
+        let entries = self.cluster.entries().with_ack(EntryAck::DiskIfWorking);
         for (name, piece) in payload.piece_names().iter().zip(&pieces) {
             let options = EntryOptions::kept(task.retention_ms());
             loop {
@@ -271,7 +273,8 @@ impl Records {
         let domain = self.domain(service)?;
         let pieces = payload.piece_names().into_iter().map(|name| async move {
             self.cluster
-                .entry_get(&domain, name.as_bytes(), deadline)
+                .entries()
+                .get(&domain, name.as_bytes(), deadline)
                 .await
         });
         let mut whole = BytesMut::new();
@@ -305,7 +308,7 @@ impl Records {
     ) -> Result<(), TaskError> {
         let domain = self.domain(record.service)?;
         let name = record.name.as_bytes();
-        let entries = self.cluster.entries(EntryAck::DiskIfWorking);
+        let entries = self.cluster.entries().with_ack(EntryAck::DiskIfWorking);
         let touch = entries.touch(&domain, name, record.ttl_ms, OnlyIf::Always, deadline);
         match touch.await {
             Ok(_) | Err(EntryError::Conflict { .. }) => Ok(()),

@@ -215,7 +215,7 @@ impl From<ultrakv_services::export::File> for OutputFile {
 
 impl From<ExportError> for Fault {
     fn from(error: ExportError) -> Self {
-        Self::new(error.code(), error.to_string(), error.hint())
+        Self::new(error.code(), error.to_string())
     }
 }
 
@@ -228,11 +228,7 @@ pub(crate) async fn off_thread<T: Send + 'static>(
         Err(panicked) => {
             tracing::error!(code = "panic", %panicked, "document rendering panicked");
             let hint = "try another format, and report this with the document";
-            Err(Fault::new(
-                "export_failed",
-                "the document could not be rendered",
-                hint,
-            ))
+            Err(Fault::new("export_failed", "the document could not be rendered").hint(hint))
         }
     }
 }

@@ -68,13 +68,20 @@ pub struct Fault {
 impl Fault {
     /// Creates a fault from a code, a detail and a hint.
     #[must_use]
-    pub fn new(code: &'static str, detail: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub fn new(code: &'static str, detail: impl Into<String>) -> Self {
         Self {
             code: Cow::Borrowed(code),
             detail: detail.into(),
-            hint: hint.into(),
+            hint: ultrakv_base::errors::hint(code).to_owned(),
             retry_after_s: None,
         }
+    }
+
+    /// Replaces the catalogue's hint with one for this occurrence.
+    #[must_use]
+    pub fn hint(self, hint: impl Into<String>) -> Self {
+        let hint = hint.into();
+        Self { hint, ..self }
     }
 
     /// The fault as an item of a list of warnings.

@@ -4,6 +4,7 @@
 
 use std::assert_matches;
 use std::sync::atomic::{AtomicU32, Ordering};
+use ultrakv_cluster::storage::Folders;
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -49,7 +50,11 @@ impl Work for Arc<ControlledWork> {
                 "twice" if job.card.attempt == 1 => {
                     return Err(Stop::Later(Duration::from_millis(1)));
                 }
-                "fail" => return Err(Fault::new("told_to_fail", "it was told to", "do not").into()),
+                "fail" => {
+                    return Err(Fault::new("told_to_fail", "it was told to")
+                        .hint("do not")
+                        .into());
+                }
                 _ => {}
             }
             let steps = job.saved.as_ref().map_or(0, Bytes::len) + 1;
@@ -111,7 +116,9 @@ async fn fixture_with(listener: Option<Arc<dyn Listener>>) -> Fixture {
     let plan = NodePlan::from_settings(&settings.cache).expect("a plan");
     let node = Node::start(plan).await.expect("a node");
     let plan = ClusterPlan::from_settings(&settings, "test");
-    let cluster = ClusterHandle::start(plan, &node).await.expect("a cluster");
+    let cluster = ClusterHandle::start(plan, Folders::default(), &node)
+        .await
+        .expect("a cluster");
     let controlled = Arc::new(ControlledWork {
         began: AtomicU32::new(0),
         may_end: Semaphore::new(0),
@@ -411,6 +418,7 @@ async fn full_index_refuses_tasks_and_a_purge_ends_running_ones() {
     assert_eq!(fixture.record(ended.id).await.status, Status::Completed);
     let cluster = &fixture.left.inner.records.cluster();
     cluster
+        .admin()
         .purge(SERVICE, fixture.deadline())
         .await
         .expect("purged");
@@ -449,7 +457,8 @@ async fn every_entry_of_a_task_lasts_for_its_own_retention() {
         let entry = tasks
             .records()
             .cluster()
-            .entry_get(&domain, name.as_bytes(), deadline);
+            .entries()
+            .get(&domain, name.as_bytes(), deadline);
         let ttl_ms = entry.await.unwrap().unwrap().ttl_ms.unwrap();
         assert!(
             (3_000_000..=3_600_000).contains(&ttl_ms),
@@ -577,7 +586,8 @@ async fn a_task_without_a_retention_loses_the_ttls_of_an_earlier_release() {
     for name in &names {
         let entry = records
             .cluster()
-            .entry_get(&domain, name.as_bytes(), deadline);
+            .entries()
+            .get(&domain, name.as_bytes(), deadline);
         assert_eq!(entry.await.unwrap().unwrap().ttl_ms, None, "{name}");
     }
 }

@@ -114,7 +114,7 @@ impl Job {
     pub fn order<T: DeserializeOwned>(&self) -> Result<T, Fault> {
         serde_json::from_slice(&self.input).map_err(|error| {
             let hint = "run the same version on all nodes, then create the task again";
-            Fault::new("task_unreadable", error.to_string(), hint)
+            Fault::new("task_unreadable", error.to_string()).hint(hint)
         })
     }
 
@@ -142,7 +142,7 @@ impl Job {
             Ok(true) => Ok(()),
             Ok(false) => Err(Stop::Lost),
             Err(error @ TaskError::TooLarge) => {
-                Err(Fault::new(error.code(), error.to_string(), error.hint()).into())
+                Err(Fault::new(error.code(), error.to_string()).into())
             }
             // Another attempt will go on from what was saved last.
             Err(error) => {

@@ -151,7 +151,7 @@ impl DeliveryWorker {
         let detail = format!("`{}` responded with {status}", target.name());
         let hint = "see the receiver's log; it must respond with 2xx";
         Err(DeliveryFailure {
-            fault: Fault::new("webhook_refused", detail, hint),
+            fault: Fault::new("webhook_refused", detail).hint(hint),
             may_retry: is_retryable(status),
             pause: reply.retry_after().unwrap_or_default(),
         })
@@ -178,7 +178,7 @@ impl DeliveryWorker {
         let (Some(found), Some(secrets)) = (found, secrets) else {
             let hint = "register the webhook again to receive later events";
             return Err(DeliveryFailure {
-                fault: Fault::new("webhook_removed", "the webhook was removed", hint),
+                fault: Fault::new("webhook_removed", "the webhook was removed").hint(hint),
                 may_retry: false,
                 pause: Duration::ZERO,
             });
@@ -232,7 +232,7 @@ fn unsent(error: OutboundError) -> DeliveryFailure {
             | OutboundError::Outside { .. }
     );
     DeliveryFailure {
-        fault: Fault::new(error.code(), error.to_string(), error.hint()),
+        fault: Fault::new(error.code(), error.to_string()),
         may_retry,
         pause: Duration::ZERO,
     }
@@ -246,7 +246,7 @@ fn credential_rejected(problem: &Problem) -> DeliveryFailure {
     );
     let hint = "remove the webhook, or register it again with a valid credential";
     DeliveryFailure {
-        fault: Fault::new(problem.code(), detail, hint),
+        fault: Fault::new(problem.code(), detail).hint(hint),
         // After a server error, the credential's validity is unknown.
         may_retry: problem.status().is_server_error(),
         pause: Duration::ZERO,
@@ -256,7 +256,7 @@ fn credential_rejected(problem: &Problem) -> DeliveryFailure {
 /// The failure for a webhook registry that cannot be read at the moment.
 fn registry_unavailable(error: TaskError) -> DeliveryFailure {
     DeliveryFailure {
-        fault: Fault::new(error.code(), error.to_string(), error.hint()),
+        fault: Fault::new(error.code(), error.to_string()),
         may_retry: true,
         pause: Duration::ZERO,
     }

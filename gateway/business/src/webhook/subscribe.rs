@@ -97,9 +97,7 @@ pub(crate) async fn register(
     ];
     if let Some((field, detail, _)) = wrong.into_iter().find(|(_, _, is_wrong)| *is_wrong) {
         return Err(
-            Problem::bad_request("field_invalid", format!("`{field}` {detail}"))
-                .hint("see /openapi.json for the fields of this route")
-                .param(field),
+            Problem::bad_request("field_invalid", format!("`{field}` {detail}")).param(field),
         );
     }
     let services = services(state, caller)?;
@@ -221,11 +219,9 @@ fn full(service: &str) -> Problem {
     let detail =
         format!("the limit of {REGISTERED_MAX} webhooks for the tasks of {service} is reached");
     Problem::new(StatusCode::CONFLICT, "webhooks_full", detail)
-        .hint("remove one that is no longer used; GET on the same path lists them")
 }
 
 fn no_tasks() -> Problem {
     let detail = "no service on this node has tasks to report";
     Problem::new(StatusCode::CONFLICT, "no_tasks", detail)
-        .hint("start the node with its services: `ultrakv start --services`")
 }

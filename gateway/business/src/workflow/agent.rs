@@ -36,7 +36,7 @@ pub(super) fn named(name: &str) -> Result<&'static Agent, Fault> {
         let known: Vec<&str> = AGENTS.iter().map(|agent| agent.id).collect();
         let detail = format!("there is no agent `{}`", cut(name));
         let hint = format!("the agents are: {}", known.join(", "));
-        Fault::new("agent_unknown", detail, hint)
+        Fault::new("agent_unknown", detail).hint(hint)
     })
 }
 
@@ -49,11 +49,7 @@ pub fn capability(agent_name: &str, name: &str) -> Result<&'static Capability, F
     agent.capability(name).ok_or_else(|| {
         let known: Vec<&str> = agent.capabilities.iter().map(|known| known.name).collect();
         let detail = format!("`{}` has no capability `{}`", agent.id, cut(name));
-        Fault::new(
-            "capability_unknown",
-            detail,
-            format!("use one of: {}", known.join(", ")),
-        )
+        Fault::new("capability_unknown", detail).hint(format!("use one of: {}", known.join(", ")))
     })
 }
 
@@ -82,7 +78,7 @@ pub(crate) fn order(
     language: Option<OutputLanguage>,
 ) -> Result<FullOrder, Fault> {
     let rendered = prompt_in(capability, inputs, language)
-        .map_err(|error| Fault::new(error.code(), error.to_string(), error.hint()))?;
+        .map_err(|error| Fault::new(error.code(), error.to_string()))?;
     // The part that all requests of the capability share comes first, as the system text.
     let (system, about) = rendered.text.split_at(rendered.capability_prefix_bytes);
     Ok(FullOrder {

@@ -76,7 +76,7 @@ impl Attempt<'_> {
             let detail = format!("`{target}` responded with {status}");
             let hint = "correct the step, or see the log of the server that was called";
             return Err(StepFailure {
-                fault: Fault::new("call_refused", detail, hint),
+                fault: Fault::new("call_refused", detail).hint(hint),
                 may_retry: status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS,
             });
         }
@@ -88,7 +88,7 @@ impl Attempt<'_> {
                 let detail =
                     format!("`{target}` took the call, but its reply cannot be read: {error}");
                 let hint = "have the server send UTF-8, or state its charset in content-type";
-                return Err(Fault::new("reply_unreadable", detail, hint).into());
+                return Err(Fault::new("reply_unreadable", detail).hint(hint).into());
             }
             // No step needs it, so it may be a file.
             Err(_) => Value::Null,
@@ -99,7 +99,7 @@ impl Attempt<'_> {
 
 impl From<OutboundError> for Fault {
     fn from(error: OutboundError) -> Self {
-        Self::new(error.code(), error.to_string(), error.hint())
+        Self::new(error.code(), error.to_string())
     }
 }
 

@@ -15,6 +15,7 @@ use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinError, JoinSet, spawn_blocking};
 use ultrakv_actors::clock::{Clock, Deadline, Now};
+use ultrakv_base::errors;
 use ultrakv_cluster::trace;
 use ultrakv_gateway_core::auth::Payer;
 use ultrakv_gateway_core::edge::spans::{self, RequestSpan};
@@ -150,14 +151,12 @@ impl Driver {
         let (run, first) = match &job.saved {
             None => {
                 let run = Run::new(order.workflow, order.inputs);
-                let run =
-                    run.map_err(|error| Fault::new(error.code(), error.to_string(), error.hint()))?;
+                let run = run.map_err(|error| Fault::new(error.code(), error.to_string()))?;
                 (run, vec![Event::Begin])
             }
             Some(saved) => {
                 let run = run_of(saved);
-                let run =
-                    run.map_err(|error| Fault::new(error.code(), error.to_string(), error.hint()))?;
+                let run = run.map_err(|error| Fault::new(error.code(), error.to_string()))?;
                 let first = adoption(&run);
                 (run, first)
             }
@@ -221,13 +220,8 @@ impl Driver {
     async fn advance(&mut self, events: Vec<Event>) -> Result<(), Stop> {
         let effects = self.handle(events).await?;
         self.job.progressed(self.run.progress());
-        let state = serde_json::to_vec(&self.run).map_err(|error| {
-            Fault::new(
-                "workflow_unwritable",
-                error.to_string(),
-                "report this with the workflow",
-            )
-        })?;
+        let state = serde_json::to_vec(&self.run)
+            .map_err(|error| Fault::new("workflow_unwritable", error.to_string()))?;
         self.job.save(state.into()).await?;
         for effect in effects {
             match effect {
@@ -318,17 +312,11 @@ impl Driver {
             Fault {
                 code: error.code.clone(),
                 detail,
-                hint: error.hint().to_owned(),
+                hint: errors::hint(&error.code).to_owned(),
                 retry_after_s: None,
             }
         });
-        let fallback = || {
-            Fault::new(
-                "workflow_failed",
-                "the run ended without a result",
-                "check the status of its steps",
-            )
-        };
+        let fallback = || Fault::new("workflow_failed", "the run ended without a result");
         fault.unwrap_or_else(fallback).into()
     }
 }
@@ -348,7 +336,7 @@ async fn attempt_step(
     let done = done.await.unwrap_or_else(|_panic| {
         let detail = "the step failed with an internal error";
         let hint = "report this with the workflow; the node's log has the cause";
-        Err(Fault::new("step_broke_off", detail, hint).into())
+        Err(Fault::new("step_broke_off", detail).hint(hint).into())
     });
     if let Err(failure) = &done {
         let code = &*failure.fault.code;

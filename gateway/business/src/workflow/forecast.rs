@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value};
 use tokio::task::spawn_blocking;
+use ultrakv_base::errors;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::process::ProcessError;
 use ultrakv_services::workflow::{RunError, StepSource, StepType, Workflow};
@@ -17,7 +18,7 @@ struct StepFault(String, Fault);
 impl From<RunError> for StepFault {
     fn from(error: RunError) -> Self {
         let fault = Fault {
-            hint: error.hint().to_owned(),
+            hint: errors::hint(&error.code).to_owned(),
             code: error.code,
             detail: error.detail,
             retry_after_s: None,
@@ -56,11 +57,6 @@ pub(crate) async fn check(
     };
     // Callers write the expressions, so a forecast may take seconds.
     let ended = spawn_blocking(move || workflow.forecast(inputs.as_ref(), &mut check_step)).await;
-    Ok(ended.map_err(|_panicked| {
-        Fault::new(
-            "task_broke_off",
-            "the workflow could not be checked",
-            "report this with the workflow",
-        )
-    })??)
+    Ok(ended
+        .map_err(|_panicked| Fault::new("task_broke_off", "the workflow could not be checked"))??)
 }

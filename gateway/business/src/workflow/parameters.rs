@@ -197,7 +197,7 @@ fn parse<T: DeserializeOwned>(parameters: Map<String, Value>) -> Result<T, Fault
 
 fn invalid(detail: impl Into<String>) -> Fault {
     let hint = "correct the step's parameters; docs/reference/services.md lists them";
-    Fault::new("step_parameters_invalid", detail, hint)
+    Fault::new("step_parameters_invalid", detail).hint(hint)
 }
 
 #[cfg(test)]

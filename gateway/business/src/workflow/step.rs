@@ -137,7 +137,7 @@ impl Steps {
             return file_error(&written.facts).map_or(Ok(written), |fault| Err(fault.into()));
         };
         let hint = "set the step's max_length, raise its timeout, or ask for less";
-        Err(Fault::new("text_unfinished", cause, hint).into())
+        Err(Fault::new("text_unfinished", cause).hint(hint).into())
     }
 
     async fn task(
@@ -265,7 +265,7 @@ fn prompt(parameters: &DocumentParameters, preferred: Option<OutputLanguage>) ->
 
 fn transient(error: TaskError) -> StepFailure {
     StepFailure {
-        fault: Fault::new(error.code(), error.to_string(), error.hint()),
+        fault: Fault::new(error.code(), error.to_string()),
         may_retry: true,
     }
 }

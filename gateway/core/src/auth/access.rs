@@ -307,8 +307,7 @@ impl Access {
         let now_seconds = registry.now_seconds();
         if fields.is_late(now_seconds) {
             let detail = format!("the request was not signed within a minute of {now_seconds}");
-            return Err(unauthorized("signature_late", &detail)
-                .hint("sign just before sending, and check the clock: x-ultrakv-time is in seconds since 1970"));
+            return Err(unauthorized("signature_late", &detail));
         }
         let named = single(request.headers, &SERVICE)?;
         let caller = self.admit(listener, named, &grant, request.verb, request.address)?;
@@ -317,8 +316,7 @@ impl Access {
             return Ok(caller);
         }
         let detail = "a request with this nonce was already received";
-        Err(unauthorized("signature_replayed", detail)
-            .hint("sign every request with a new nonce, including retries"))
+        Err(unauthorized("signature_replayed", detail))
     }
 
     fn admit(
@@ -342,7 +340,6 @@ impl Access {
         }
         Err(
             Problem::bad_request("service_unknown", "the named service is not configured")
-                .hint("add it under services in the configuration, or use a configured service")
                 .param(SERVICE.as_str()),
         )
     }
@@ -488,29 +485,25 @@ fn select_service<'r>(
     verb: Verb,
 ) -> Result<&'r str, Problem> {
     if scopes.is_empty() {
-        return Err(forbidden("no_scope", "the credential has no scopes")
-            .hint("give it a scope, such as bul:read"));
+        return Err(forbidden("no_scope", "the credential has no scopes"));
     }
     let admin_only = scopes.iter().all(|scope| scope.service() == ADMIN_SERVICE);
     if listener != ListenerKind::Admin && admin_only {
         let detail = "the token is valid only on the admin listener";
-        return Err(forbidden("admin_only", detail).hint("use a token with a service scope"));
+        return Err(forbidden("admin_only", detail));
     }
     let service = match (listener.service(), named) {
         (Some(own), Some(named)) if own != named => {
             return Err(forbidden(
                 "service_mismatch",
                 "this listener belongs to another service",
-            )
-            .hint("omit x-ultrakv-service: the listener determines the service"));
+            ));
         }
         (Some(own), _) => own,
         (None, Some(named)) => named,
         (None, None) => scopes.implied(DEFAULT_SERVICE).ok_or_else(|| {
             let detail = "the token is valid for several services, and the request names none";
-            Problem::bad_request("service_unnamed", detail)
-                .hint("name the service in the header x-ultrakv-service")
-                .param(SERVICE.as_str())
+            Problem::bad_request("service_unnamed", detail).param(SERVICE.as_str())
         })?,
     };
     allowed(scopes, service, verb).map(|()| service)
@@ -527,8 +520,7 @@ pub(super) fn allowed(scopes: &Scopes, service: &str, verb: Verb) -> Result<(), 
         .hint(format!("use a token with the scope {service}:write"))),
         None if service == ADMIN_SERVICE => {
             let detail = "the token is not valid on the admin listener";
-            Err(forbidden("not_admin", detail)
-                .hint("use a token with the scope admin:read or admin:write"))
+            Err(forbidden("not_admin", detail))
         }
         None => Err(
             forbidden("service_mismatch", "the token belongs to another service")

@@ -139,7 +139,6 @@ impl AttemptLimiter {
         let detail = "too many invalid tokens or signatures from your address";
         Err(
             Problem::new(StatusCode::TOO_MANY_REQUESTS, "proofs_held_back", detail)
-                .hint("wait for the time in Retry-After, then send a valid token")
                 .retry_after(seconds),
         )
     }

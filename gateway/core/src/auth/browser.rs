@@ -21,26 +21,24 @@ use crate::problem::Problem;
 /// 400 without a host, 421 for a host that is not this machine, 403 for a page of another site.
 pub fn check(request: &Parts, allowed: &[String]) -> Result<(), Problem> {
     let Some(host) = host(request) else {
-        return Err(
-            Problem::bad_request("host_missing", "the request has no valid host header")
-                .hint("send exactly one host header, as HTTP/1.1 requires"),
-        );
+        return Err(Problem::bad_request(
+            "host_missing",
+            "the request has no valid host header",
+        ));
     };
     if !is_this_machine(host.host()) {
         return Err(Problem::new(
             StatusCode::MISDIRECTED_REQUEST,
             "host_foreign",
             "without a token file, this listener accepts only loopback host names",
-        )
-        .hint("use localhost, 127.0.0.1 or [::1], or configure auth.token_file"));
+        ));
     }
     if is_cross_site(&request.headers, &host) && !is_allowed_origin(&request.headers, allowed) {
         return Err(Problem::new(
             StatusCode::FORBIDDEN,
             "cross_site",
             "without a token file, this listener refuses cross-site requests",
-        )
-        .hint("call it from a program or a same-origin page, or configure auth.token_file"));
+        ));
     }
     Ok(())
 }

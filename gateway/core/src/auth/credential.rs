@@ -57,12 +57,10 @@ pub(super) fn single<'h>(
             "header_twice",
             format!("{name} was sent more than once"),
         )
-        .hint("send it once")
         .param(name.as_str()));
     }
     first.map(HeaderValue::to_str).transpose().map_err(|_| {
         Problem::bad_request("header_invalid", format!("{name} is not visible ASCII"))
-            .hint("send visible ASCII characters only")
             .param(name.as_str())
     })
 }
@@ -70,7 +68,5 @@ pub(super) fn single<'h>(
 /// Builds a 401 problem with a `WWW-Authenticate` header.
 pub(super) fn unauthorized(code: &'static str, detail: &str) -> Problem {
     let scheme = HeaderValue::from_static("Bearer realm=\"ultrakv\"");
-    Problem::new(StatusCode::UNAUTHORIZED, code, detail)
-        .hint("send authorization: Bearer <token> or x-api-key: <token>; `ultrakv token create` creates a token")
-        .header(header::WWW_AUTHENTICATE, scheme)
+    Problem::new(StatusCode::UNAUTHORIZED, code, detail).header(header::WWW_AUTHENTICATE, scheme)
 }

@@ -74,15 +74,14 @@ impl LoginHandler {
     ) -> Result<String, Problem> {
         let users = access.sources().and_then(|sources| sources.users.as_ref());
         let (Some(users), Some(key)) = (users, access.key(session::KEY)) else {
-            return Err(
-                Problem::not_found("login_off", "password login is not enabled")
-                    .hint("set auth.user_file; `ultrakv token user` generates its lines"),
-            );
+            return Err(Problem::not_found(
+                "login_off",
+                "password login is not enabled",
+            ));
         };
         if name.len() > TEXT_BYTES_MAX || password.len() > TEXT_BYTES_MAX {
             let detail = format!("names and passwords are limited to {TEXT_BYTES_MAX} bytes");
-            return Err(Problem::bad_request("login_too_long", detail)
-                .hint("use a shorter name or password"));
+            return Err(Problem::bad_request("login_too_long", detail));
         }
         self.check_pause(from)?;
         let Ok(queue_permit) = Arc::clone(&self.queue_permits).try_acquire_owned() else {
@@ -98,10 +97,10 @@ impl LoginHandler {
         });
         let Some(user) = tried.await.map_err(|_| Problem::internal("login_failed"))? else {
             self.record_failure(from);
-            return Err(
-                unauthorized("login_wrong", "the name or the password is wrong")
-                    .hint("check both; after 10 failures, an address must wait 5 minutes"),
-            );
+            return Err(unauthorized(
+                "login_wrong",
+                "the name or the password is wrong",
+            ));
         };
         session::sign(&key, &user, self.clock.unix().seconds())
     }
@@ -119,7 +118,6 @@ impl LoginHandler {
         let detail = "too many failed logins from your address";
         Err(
             Problem::new(StatusCode::TOO_MANY_REQUESTS, "login_paused", detail)
-                .hint("wait for the time in Retry-After")
                 .retry_after(seconds.saturating_add(1)),
         )
     }

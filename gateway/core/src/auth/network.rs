@@ -80,9 +80,7 @@ impl NetworkPolicy {
             }
             address = parse(forwarded).ok_or_else(|| {
                 let detail = "a trusted proxy sent an invalid address in x-forwarded-for";
-                Problem::bad_request("forwarded_invalid", detail)
-                    .hint("configure the proxy to append only its client's IP address")
-                    .param(FORWARDED.as_str())
+                Problem::bad_request("forwarded_invalid", detail).param(FORWARDED.as_str())
             })?;
         }
         if is_allowed(&self.allow, &self.deny, address) {
@@ -153,7 +151,6 @@ impl ServiceNetworks {
 
 fn refused(detail: &str) -> Problem {
     Problem::new(StatusCode::FORBIDDEN, "address_refused", detail)
-        .hint("ask the operator to check `allow` and `deny` for the listener and the service")
 }
 
 /// Whether an address is in `allow`, or `allow` is empty, and is not in `deny`.

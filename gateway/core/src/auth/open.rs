@@ -43,17 +43,6 @@ impl AuthError {
             Self::Keys(error) => error.code(),
         }
     }
-
-    /// A suggested fix for the operator.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Tokens(error) => error.hint(),
-            Self::Users(error) => error.hint(),
-            Self::Signers(error) => error.hint(),
-            Self::Keys(error) => error.hint(),
-        }
-    }
 }
 
 impl Access {

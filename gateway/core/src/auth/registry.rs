@@ -33,7 +33,7 @@ pub trait Registry: Send + Sync {
 
 impl Registry for ClusterHandle {
     fn standing(&self, digest: &TokenDigest) -> TokenStatus {
-        self.token(digest)
+        self.admin().token(digest)
     }
 
     fn now_seconds(&self) -> u64 {
@@ -41,19 +41,24 @@ impl Registry for ClusterHandle {
     }
 
     fn key(&self, purpose: &'static str) -> Option<[u8; 32]> {
-        Self::key(self, purpose)
+        self.services().key(purpose)
     }
 
     fn is_first<'a>(&'a self, name: &'a str, seconds: u64) -> BoxFuture<'a, Result<bool, Problem>> {
         Box::pin(async move {
-            let domain = self.own_domain(NONCE_DOMAIN).ok_or(RequestError::Stopped)?;
+            let domain = self
+                .services()
+                .own_domain(NONCE_DOMAIN)
+                .ok_or(RequestError::Stopped)?;
             let options = EntryOptions {
                 class: EntryClass::Kept,
                 ttl_ms: Some(seconds * 1_000),
                 only_if: OnlyIf::Absent,
             };
             let deadline = self.clock().deadline(NONCE_TIMEOUT);
-            let written = self.entry_put(&domain, name.as_bytes(), Bytes::new(), options, deadline);
+            let written =
+                self.entries()
+                    .put(&domain, name.as_bytes(), Bytes::new(), options, deadline);
             match written.await {
                 Ok(_) => Ok(true),
                 Err(EntryError::Conflict { .. }) => Ok(false),

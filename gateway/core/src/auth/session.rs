@@ -85,7 +85,6 @@ pub(super) fn read(key: &[u8; 32], token: &str, users: &Users) -> Result<User, P
                 "session_ended",
                 "the user's account has changed since they signed in",
             )
-            .hint("sign in again at /api/v1/auth/login")
         })
 }
 

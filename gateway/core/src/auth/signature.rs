@@ -77,17 +77,6 @@ impl SignerFileError {
             Self::Malformed { .. } => "signer_file_malformed",
         }
     }
-
-    /// A suggested fix for the operator.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Unreadable(_) => "check auth.signer_file and that this user may read the file",
-            Self::Malformed { .. } => {
-                "write one \"name scopes secret\" per line, for example robot bul:write followed by a secret from `openssl rand -hex 32`"
-            }
-        }
-    }
 }
 
 impl Signers {
@@ -201,11 +190,10 @@ impl<'h> SignatureFields<'h> {
         if headers.contains_key(axum::http::header::AUTHORIZATION) || headers.contains_key(API_KEY)
         {
             let detail = "the request has both a token and a signature";
-            return Err(Problem::bad_request("proof_twice", detail).hint("send only one of them"));
+            return Err(Problem::bad_request("proof_twice", detail));
         }
         let wrong = |name: &HeaderName, form: &str| {
             Problem::bad_request("signature_header", format!("{name} is not {form}"))
-                .hint("see docs/security.md for how to sign a request")
                 .param(name.as_str())
         };
         let text = |name: &HeaderName| {
@@ -272,7 +260,6 @@ pub(super) fn refused() -> Problem {
         "signature_wrong",
         "the signature does not match the request",
     )
-    .hint("sign exactly what is sent; see docs/security.md")
 }
 
 /// The body does not match the signed digest.

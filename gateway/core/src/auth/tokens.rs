@@ -99,20 +99,6 @@ impl TokenFileError {
             Self::Empty => "token_file_empty",
         }
     }
-
-    /// A suggested fix for the operator.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Unreadable { .. } => "check auth.token_file and that this user may read the file",
-            Self::TooLarge | Self::Malformed { .. } | Self::Empty => {
-                "write one \"service token\" pair per line, for example: default 4f9c0d5e8b7a6c3d2e1f"
-            }
-            Self::TooShort { .. } => "generate a token with: head -c 24 /dev/urandom | base64",
-            Self::UnknownService { .. } => "add the service under services, or remove the line",
-            Self::Repeated { .. } => "use a different token on each line",
-        }
-    }
 }
 
 impl Tokens {

@@ -70,17 +70,6 @@ impl UserFileError {
             Self::Malformed { .. } => "user_file_malformed",
         }
     }
-
-    /// A suggested fix for the operator.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Unreadable(_) => "check auth.user_file and that this user may read the file",
-            Self::Malformed { .. } => {
-                "generate a line with `ultrakv token user NAME --scope SERVICE:VERB`"
-            }
-        }
-    }
 }
 
 /// An error creating a line for the user file.

@@ -56,7 +56,7 @@ pub trait Counting: Send + Sync {
 
 impl Counting for ClusterHandle {
     fn count<'a>(&'a self, client: &'a ClientKey, rate: Rate) -> BoxFuture<'a, Allowance> {
-        Box::pin(self.count_request(client, rate))
+        Box::pin(self.rates().count(client, rate))
     }
 
     fn charge<'a>(
@@ -65,11 +65,11 @@ impl Counting for ClusterHandle {
         rate: Rate,
         used: u32,
     ) -> BoxFuture<'a, Allowance> {
-        Box::pin(self.count_used(client, rate, used))
+        Box::pin(self.rates().charge(client, rate, used))
     }
 
     fn rate_of_all(&self, service: &str) -> Option<Rate> {
-        let requests = self.quota(service).requests_per_minute_max?;
+        let requests = self.admin().quota(service).requests_per_minute_max?;
         Some(Rate::per_minute(
             u32::try_from(requests).unwrap_or(u32::MAX),
         ))
@@ -283,7 +283,6 @@ fn rate_limited(rate: Rate, allowance: Allowance) -> Problem {
     let detail = format!("the rate limit of {rate} is exceeded");
     let wait = u32::try_from(seconds(allowance.wait_ms)).unwrap_or(u32::MAX);
     let problem = Problem::new(StatusCode::TOO_MANY_REQUESTS, "rate_limited", detail)
-        .hint("retry after the time in Retry-After; RateLimit-Remaining in every response shows how many requests are left")
         .retry_after(wait.max(1));
     let mut headers = HeaderMap::new();
     add_rate_headers(&mut headers, rate, allowance);

@@ -93,28 +93,6 @@ impl OutboundError {
         }
     }
 
-    /// A suggested fix for the outbound call's error.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::UnknownTarget { .. } | Self::NotConfigured => {
-                "add the server under outbound.targets; clients can use only targets with `system: true`"
-            }
-            Self::Outside { .. } => "use a path below the target's url; `..` cannot escape it",
-            Self::Forbidden { .. } => {
-                "if the target is meant to be in a private network, add that network to its networks"
-            }
-            Self::Open { .. } | Self::Unreachable { .. } | Self::Broken { .. } => {
-                "retry after the time in Retry-After; /v1/outbound on the admin listener shows the target's status"
-            }
-            Self::Busy { .. } => {
-                "retry after the time in Retry-After, or raise the target's calls_max"
-            }
-            Self::Silent { .. } => "retry, or raise the target's timeout",
-            Self::TooLong { .. } => "request less data, or raise the target's answer_bytes_max",
-        }
-    }
-
     /// Whether nothing was sent, so that any call may be sent again.
     pub(crate) const fn is_unsent(&self) -> bool {
         matches!(self, Self::Unreachable { .. })
@@ -158,7 +136,6 @@ impl OutboundError {
 impl From<OutboundError> for Problem {
     fn from(error: OutboundError) -> Self {
         let problem = Self::new(error.status(), error.code(), error.to_string());
-        let problem = problem.hint(error.hint());
         match error.retry_after_s() {
             Some(seconds) => problem.retry_after(seconds),
             None => problem,

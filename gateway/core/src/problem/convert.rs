@@ -18,7 +18,7 @@ impl From<RequestError> for Problem {
             RequestError::Deadline => StatusCode::GATEWAY_TIMEOUT,
             RequestError::Stopped => StatusCode::SERVICE_UNAVAILABLE,
         };
-        let problem = Self::new(status, error.code(), error.to_string()).hint(error.hint());
+        let problem = Self::new(status, error.code(), error.to_string());
         match error {
             RequestError::Busy | RequestError::Stopped => problem.retry_after(1),
             RequestError::Deadline => problem,
@@ -45,7 +45,7 @@ impl From<PutRefusal> for Problem {
             PutRefusal::Malformed => StatusCode::BAD_REQUEST,
             PutRefusal::Gone => StatusCode::CONFLICT,
         };
-        Self::new(status, why.code(), why.to_string()).hint(why.hint())
+        Self::new(status, why.code(), why.to_string())
     }
 }
 
@@ -58,7 +58,7 @@ impl From<BudgetError> for Problem {
             | BudgetError::TooLarge { .. }
             | BudgetError::Entries { .. } => StatusCode::BAD_REQUEST,
         };
-        Self::new(status, error.code(), error.to_string()).hint(error.hint())
+        Self::new(status, error.code(), error.to_string())
     }
 }
 
@@ -73,7 +73,7 @@ impl From<EntryError> for Problem {
             EntryError::Conflict { .. } => StatusCode::PRECONDITION_FAILED,
             EntryError::DomainPurged => StatusCode::CONFLICT,
         };
-        let problem = Self::new(status, error.code(), error.to_string()).hint(error.hint());
+        let problem = Self::new(status, error.code(), error.to_string());
         match error {
             EntryError::Conflict {
                 version: Some(version),
@@ -93,7 +93,7 @@ impl From<EntryRefusal> for Problem {
             // Any other variant, including newer ones, is treated as a lack of capacity.
             _ => StatusCode::INSUFFICIENT_STORAGE,
         };
-        Self::new(status, why.code(), why.to_string()).hint(why.hint())
+        Self::new(status, why.code(), why.to_string())
     }
 }
 
@@ -105,7 +105,7 @@ impl From<UnknownService> for Problem {
             // The caller was admitted under this name, so the settings must have changed since.
             StatusCode::FORBIDDEN
         };
-        Self::new(status, error.code(), error.to_string()).hint(error.hint())
+        Self::new(status, error.code(), error.to_string())
     }
 }
 
@@ -117,7 +117,7 @@ impl From<PurgeError> for Problem {
             PurgeError::Unordered(_) => StatusCode::SERVICE_UNAVAILABLE,
             PurgeError::Stopped(cause) => Self::from(*cause).status(),
         };
-        Self::new(status, error.code(), error.to_string()).hint(error.hint())
+        Self::new(status, error.code(), error.to_string())
     }
 }
 
@@ -128,7 +128,7 @@ impl From<RetainError> for Problem {
             RetainError::NotCached => StatusCode::CONFLICT,
             _ => StatusCode::GATEWAY_TIMEOUT,
         };
-        Self::new(status, error.code(), error.to_string()).hint(error.hint())
+        Self::new(status, error.code(), error.to_string())
     }
 }
 
@@ -139,7 +139,6 @@ impl From<EraseError> for Problem {
             "erasure_unconfirmed",
             error.to_string(),
         )
-        .hint("repeat the request, which is safe")
     }
 }
 
@@ -151,7 +150,7 @@ impl From<AccessError> for Problem {
             AccessError::Unconfirmed { .. } => StatusCode::GATEWAY_TIMEOUT,
             AccessError::Unsaved => StatusCode::INSUFFICIENT_STORAGE,
         };
-        Self::new(status, error.code(), error.to_string()).hint(error.hint())
+        Self::new(status, error.code(), error.to_string())
     }
 }
 
@@ -170,7 +169,7 @@ impl From<BackupError> for Problem {
             }
             BackupError::Storage(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self::new(status, error.code(), error.to_string()).hint(error.hint())
+        Self::new(status, error.code(), error.to_string())
     }
 }
 
@@ -179,9 +178,13 @@ impl From<PinError> for Problem {
         let status = match &error {
             PinError::Unknown(_) => StatusCode::NOT_FOUND,
             PinError::Access(cause) => return Self::from(cause.clone()),
-            PinError::Request(cause) => Self::from(*cause).status(),
+            PinError::Request(cause) => {
+                let status = Self::from(*cause).status();
+                let problem = Self::new(status, error.code(), error.to_string());
+                return problem.hint("repeat the request, which is safe");
+            }
         };
-        Self::new(status, error.code(), error.to_string()).hint(error.hint())
+        Self::new(status, error.code(), error.to_string())
     }
 }
 
@@ -202,11 +205,14 @@ impl From<OperateError> for Problem {
             OperateError::Access(cause) => Self::from(cause.clone()).status(),
             OperateError::Request(cause) => Self::from(*cause).status(),
         };
-        let problem = Self::new(status, error.code(), error.to_string()).hint(error.hint());
+        let problem = Self::new(status, error.code(), error.to_string());
         match status {
             StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => {
                 problem.retry_after(1)
             }
+            _ if matches!(error, OperateError::Request(RequestError::Deadline)) => problem.hint(
+                "the operation may have been applied: check `ultrakv cluster jobs` before you retry",
+            ),
             _ => problem,
         }
     }

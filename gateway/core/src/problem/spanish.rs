@@ -1,14 +1,10 @@
-//! Spanish messages and hints for problems and task failures. `spanish.txt` has one line per code, which
-//! `tests/tidy/src/error_codes.rs` checks.
+//! Translates problems and task failures into Spanish, with the texts of the catalogue of errors.
 //!
 //! A text that ends in a colon is followed by the particulars of the request, and never by English. They are the translation of the
 //! English text, if `spanish_details.txt` has a pattern for it, and otherwise the names and numbers in that text.
 
-use std::collections::BTreeMap;
-use std::sync::LazyLock;
+use ultrakv_base::errors;
 
-/// The Spanish error texts: one line per error code, with the code, the detail and the hint.
-const LINES: &str = include_str!("spanish.txt");
 /// One line per English text, with its translation. `{}` stands for a name or number, and a final `{*}` for a text to translate.
 const DETAILS: &str = include_str!("spanish_details.txt");
 /// The most texts within each other, as in a step's failure within a run's.
@@ -16,18 +12,15 @@ const DEPTH_MAX: usize = 4;
 /// The most names and numbers that are taken from a text.
 const NAMES_MAX: usize = 12;
 
-static TEXTS: LazyLock<BTreeMap<&str, [&str; 2]>> = LazyLock::new(|| {
-    let texts = LINES.lines().filter_map(|line| {
-        let (code, texts) = line.split_once(" | ")?;
-        let (detail, hint) = texts.split_once(" | ")?;
-        Some((code, [detail, hint]))
-    });
-    texts.collect()
-});
+/// A code's Spanish message and hint.
+fn texts(code: &str) -> Option<[&'static str; 2]> {
+    let row = errors::row(code);
+    (!row.spanish_detail.is_empty()).then_some([row.spanish_detail, row.spanish_hint])
+}
 
 /// Translates a problem's detail and hint to Spanish; `None` for a code without a translation.
 pub fn translate(code: &str, [detail, hint]: [&str; 2]) -> Option<[String; 2]> {
-    let [what, advice] = TEXTS.get(code)?;
+    let [what, advice] = texts(code)?;
     Some([
         joined(what, detail, DEPTH_MAX),
         joined(advice, hint, DEPTH_MAX),
@@ -51,7 +44,7 @@ fn particulars(english: &str, depth: usize) -> String {
     };
     // A step's failure is `CODE: DETAIL; HINT`.
     if let Some((code, rest)) = english.split_once(": ")
-        && let Some([what, advice]) = TEXTS.get(code)
+        && let Some([what, advice]) = texts(code)
     {
         let (detail, hint) = rest.split_once("; ").unwrap_or((rest, ""));
         return [joined(what, detail, depth), joined(advice, hint, depth)].join("; ");
@@ -163,7 +156,10 @@ mod tests {
     #[test]
     fn no_code_repeats_an_english_sentence() {
         let english = "the server would rather not; ask again later";
-        for code in TEXTS.keys() {
+        for code in errors::CATALOGUE
+            .keys()
+            .filter(|code| texts(code).is_some())
+        {
             for text in translate(code, [english; 2]).expect(code) {
                 assert!(
                     !text.is_empty() && !text.contains("rather") && !text.ends_with(':'),

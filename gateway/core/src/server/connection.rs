@@ -69,9 +69,9 @@ pub(crate) struct ConnectionPlan {
 struct WithoutTls(metrics::Gauge);
 
 impl WithoutTls {
-    fn count(door: &'static str) -> Self {
-        metrics::counter!("ultrakv_tls_skipped_total", "door" => door).increment(1);
-        let open = metrics::gauge!("ultrakv_tls_skipped_open", "door" => door);
+    fn count(listener: &'static str) -> Self {
+        metrics::counter!("ultrakv_tls_skipped_total", "door" => listener).increment(1);
+        let open = metrics::gauge!("ultrakv_tls_skipped_open", "door" => listener);
         open.increment(1);
         Self(open)
     }

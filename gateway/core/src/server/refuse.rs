@@ -64,9 +64,6 @@ fn response(listener: &str) -> String {
     let problem = Problem::unavailable(
         "connections_full",
         format!("the {listener} listener is at its connection limit, and no connection is idle"),
-    )
-    .hint(
-        "reuse connections, retry after the time in Retry-After, or raise limits.connections_max",
     );
     let body = serde_json::to_string(&problem.body(None)).unwrap_or_default();
     format!(

@@ -62,19 +62,6 @@ impl TlsError {
             Self::Refused { .. } => "tls_refused",
         }
     }
-
-    /// Returns a suggested fix for the operator.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::File { .. } => {
-                "use PEM files that this user can read: the certificate with its chain, and its private key"
-            }
-            Self::Refused { .. } => {
-                "check that the key matches the certificate, and that it is a server certificate"
-            }
-        }
-    }
 }
 
 /// The TLS configuration of a listener.
@@ -151,8 +138,7 @@ async fn refuse_plain(stream: &mut TcpStream) -> io::Result<()> {
     let problem = Problem::bad_request(
         "tls_expected",
         "this listener requires HTTPS, but the request was plain HTTP",
-    )
-    .hint("use an https:// URL");
+    );
     let body = serde_json::to_string(&problem.body(None))?;
     let length = body.len();
     let response = format!(

@@ -41,8 +41,7 @@ impl Fields {
                 let problem = Problem::bad_request(
                     "field_invalid",
                     format!("{what} must be a JSON object, not {}", kind(&other)),
-                )
-                .hint("see /openapi.json for the fields of this route");
+                );
                 Err(if field_path.is_empty() {
                     problem
                 } else {
@@ -75,7 +74,6 @@ impl Fields {
         self.take(name).ok_or_else(|| {
             let field_path = self.field_path(name);
             Problem::bad_request("field_missing", format!("`{field_path}` is required"))
-                .hint("add the field")
                 .param(field_path)
         })
     }
@@ -250,7 +248,6 @@ impl Fields {
             "field_invalid",
             format!("`{field_path}` must be {expected}, not {}", describe(given)),
         )
-        .hint("see /openapi.json for the fields of this route")
         .param(field_path)
     }
 

@@ -76,10 +76,11 @@ pub fn accepted(headers: &HeaderMap) -> Result<Accepted, Problem> {
         return Ok(accepted);
     }
     let detail = format!("this route responds with {JSON} or {EVENT_STREAM}");
-    Err(
-        Problem::new(StatusCode::NOT_ACCEPTABLE, "not_acceptable", detail)
-            .hint("send one of them, or */*, in the Accept header"),
-    )
+    Err(Problem::new(
+        StatusCode::NOT_ACCEPTABLE,
+        "not_acceptable",
+        detail,
+    ))
 }
 
 /// Whether a parameter excludes its media type: `q=0`, `q=0.0`, ….

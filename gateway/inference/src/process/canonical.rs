@@ -74,7 +74,7 @@ fn canonical_form(model: &[u8], request: &ProcessRequest) -> Vec<u8> {
     let mut form = Form(Vec::with_capacity(256));
     form.bytes(VERSION);
     form.bytes(model);
-    form.byte(request.door.tag());
+    form.byte(request.api.tag());
     form.prompt(&request.prompt);
     form.sampling(&request.sampling);
     form.optional(request.session_id.as_ref(), |form, session| {
@@ -172,7 +172,7 @@ mod tests {
 
     fn request(text: &str) -> ProcessRequest {
         ProcessRequest {
-            door: InferenceApi::Process,
+            api: InferenceApi::Process,
             prompt: Prompt::Text(text.to_owned()),
             sampling: Sampling {
                 tokens_max: Some(100),
@@ -198,7 +198,7 @@ mod tests {
         let base = request("hello");
         let mut keys = vec![key(&base), RequestKey::new(b"other weights", &base)];
         let changes: [fn(&mut ProcessRequest); 10] = [
-            |it| it.door = InferenceApi::Chat,
+            |it| it.api = InferenceApi::Chat,
             |it| it.prompt = Prompt::Text("hello ".to_owned()),
             |it| it.prompt = Prompt::Rendered("hello".to_owned()),
             |it| it.prompt = Prompt::Tokens(vec![104, 101]),
@@ -283,7 +283,7 @@ mod tests {
         ];
         (api, prompt, sampling, proptest::option::of(text())).prop_map(
             |(api, prompt, sampling, session_id)| ProcessRequest {
-                door: api,
+                api,
                 prompt,
                 sampling,
                 session_id,
@@ -295,7 +295,7 @@ mod tests {
     /// The reference model: whether two requests can share a response, compared field by field.
     fn share_response(a: &ProcessRequest, b: &ProcessRequest) -> bool {
         let greedy = a.sampling.temperature == 0.0;
-        a.door == b.door
+        a.api == b.api
             && a.prompt == b.prompt
             && a.session_id == b.session_id
             && a.sampling.tokens_max == b.sampling.tokens_max

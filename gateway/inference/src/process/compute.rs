@@ -16,6 +16,7 @@ use ultrakv_actors::{BlockPut, Domain, LeasedBlock};
 use ultrakv_base::{to_millis, to_u64};
 use ultrakv_cache::{KeySpace, Pin};
 use ultrakv_cluster::EntryOptions;
+use ultrakv_cluster::block::{Lookup, ReadRequest};
 use ultrakv_cluster::prompt::PromptLookup;
 use ultrakv_gateway_core::edge::spans::Span;
 use ultrakv_gateway_core::limits::quota::Bucket;
@@ -159,12 +160,13 @@ impl RequestContext {
         let chain = prompt.chain.matchable();
         let cached = if inner.limits.cache && !chain.is_empty() {
             let deadline = inner.clock.deadline(LOOKUP_TIMEOUT).min(self.deadline);
-            let matched = inner
-                .cluster
-                .blocks()
-                .match_prefix(&self.domain, &chain, deadline);
+            let matched =
+                inner
+                    .cluster
+                    .blocks()
+                    .locate(&self.domain, Lookup::prefix(&chain), deadline);
             // This is only an estimate, so a failure counts as a miss.
-            matched.await.unwrap_or(0)
+            matched.await.map_or(0, |found| found.holders.len())
         } else {
             0
         };
@@ -252,12 +254,10 @@ impl RequestContext {
         };
         let _span = Span::step("ultrakv.load");
         let cluster = &inner.cluster;
-        match cluster
-            .blocks()
-            .read_prefix(&self.domain, &matchable, deadline)
-            .await
-        {
+        let read = ReadRequest::prefix(&self.domain, &matchable, deadline);
+        match cluster.blocks().read(read).all().await {
             Ok(blocks) => {
+                let blocks = Vec::from_iter(blocks.into_iter().flatten().map(LeasedBlock::from));
                 lookup.cached = blocks.len();
                 let usable = chain.usable(blocks, self.domain.encoding().takes_loss());
                 if cluster.prompts().explains_misses() {
@@ -329,7 +329,8 @@ impl RequestContext {
                     let elapsed = Duration::from_micros(elapsed_us);
                     self.inner
                         .cluster
-                        .note_computed(tokens, before.into(), elapsed);
+                        .cache()
+                        .computed(tokens, before.into(), elapsed);
                 }
                 GenerationEvent::Failed(error) => lead.finish(Err(error)),
                 GenerationEvent::Abandoned => self.inner.recorder.cancelled(),
@@ -354,7 +355,7 @@ impl RequestContext {
         };
         for &(client, rate) in &self.quotas {
             let cluster = self.inner.cluster.clone();
-            runtime.spawn(async move { cluster.count_used(&client, rate, tokens).await });
+            runtime.spawn(async move { cluster.rates().charge(&client, rate, tokens).await });
         }
     }
 
@@ -412,7 +413,8 @@ impl RequestContext {
             let deadline = inner.clock.deadline(STORE_TIMEOUT);
             let put = inner
                 .cluster
-                .entry_put(&domain, &key, value, options, deadline);
+                .entries()
+                .put(&domain, &key, value, options, deadline);
             if let Err(error) = put.await {
                 tracing::warn!(code = error.code(), "a response could not be stored");
             }
@@ -446,7 +448,7 @@ impl Inner {
         }
         let deadline = self.clock.deadline(LOOKUP_TIMEOUT);
         let (domain, key) = self.response_entry(service, request, domain, key);
-        match self.cluster.entry_get(&domain, &key, deadline).await {
+        match self.cluster.entries().get(&domain, &key, deadline).await {
             Ok(entry) => response::decode(&entry?.value),
             Err(error) => {
                 self.record_lookup_failure("response", error.code());

@@ -63,7 +63,7 @@ impl Processor {
             return self.open(caller, request, deadline).await;
         };
         let salt = request.cache_salt.as_deref();
-        let domain = inner.cluster.domain(&caller.service, salt)?;
+        let domain = inner.cluster.services().domain(&caller.service, salt)?;
         let key = entry_key(caller.identity.person(), session);
         let conversation = Conversation::resume(inner, domain, salt, key, text, deadline).await?;
         request.prompt = Prompt::Text(conversation.history.clone());
@@ -83,7 +83,7 @@ impl Conversation {
         deadline: Deadline,
     ) -> Result<Self, ProcessError> {
         let began = inner.clock.stopwatch();
-        let before = inner.cluster.entry_get(&domain, &key, deadline).await;
+        let before = inner.cluster.entries().get(&domain, &key, deadline).await;
         let before = before.map_err(ProcessError::Entry)?;
         let (version, mut history) = match before {
             None => (None, String::new()),
@@ -120,7 +120,7 @@ impl Conversation {
             ..EntryOptions::kept(Some(to_millis(inner.limits.session_ttl)))
         };
         let deadline = inner.clock.deadline(super::compute::STORE_TIMEOUT);
-        let entries = inner.cluster.entries(EntryAck::DiskIfWorking);
+        let entries = inner.cluster.entries().with_ack(EntryAck::DiskIfWorking);
         let kept = entries.put(&self.domain, &self.key, value, options, deadline);
         match kept.await {
             Ok(_version) => Ok(()),

@@ -43,7 +43,7 @@ impl Processor {
             return Err(failed(format!("no server lists the model `{model}`")));
         }
         let request = ProcessRequest {
-            door: InferenceApi::Chat,
+            api: InferenceApi::Chat,
             prompt: Prompt::Text(String::new()),
             sampling: Sampling {
                 tokens_max: Some(1),

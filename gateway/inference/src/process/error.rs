@@ -146,73 +146,6 @@ impl ProcessError {
         }
     }
 
-    /// The original system's error code that fits best: E (engine), S (system) or A (API).
-    #[must_use]
-    pub const fn documented_code(&self) -> Option<&'static str> {
-        match self {
-            Self::Busy { .. } | Self::QueueTooLong { .. } | Self::QuotaUsedUp { .. } => {
-                Some("S004")
-            }
-            Self::Deadline
-            | Self::TooLate { .. }
-            | Self::Stopped
-            | Self::Lost
-            | Self::Model { .. } => Some("S001"),
-            Self::ServersAway | Self::ModelUnnamed => Some("S001"),
-            Self::PromptTooLong { .. }
-            | Self::PromptEmpty
-            | Self::Unsuitable { .. }
-            | Self::Refused { .. } => Some("A002"),
-            Self::UnknownService { .. } => Some("A003"),
-            Self::ConversationMoved | Self::ConversationTooLong { .. } => Some("A002"),
-            Self::Entry(_) => Some("S002"),
-        }
-    }
-
-    /// Returns a suggested fix for the caller.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Busy { .. } => {
-                "Retry after the time in Retry-After, or raise process.generations_concurrent_max \
-                 or process.queue_max."
-            }
-            Self::Deadline => {
-                "Request fewer tokens, or allow more time with x-request-timeout or limits.request_timeout."
-            }
-            Self::QueueTooLong { .. } => {
-                "Retry after the time in Retry-After, or raise the service's wait_max."
-            }
-            Self::QuotaUsedUp { .. } => {
-                "Retry after the time in Retry-After, or ask the operator for a larger quota."
-            }
-            Self::TooLate { .. } => {
-                "Retry after the time in Retry-After, request fewer tokens, or allow more time."
-            }
-            Self::Stopped => "Retry in a second; the supervisor restarts the gateway.",
-            Self::Lost => "Retry; this node's log says why the generation ended.",
-            Self::PromptTooLong { .. } => {
-                "Shorten the prompt, or serve a model with a longer context; input is never truncated."
-            }
-            Self::PromptEmpty => "Send at least one character.",
-            Self::Unsuitable { .. } => "Correct the named parameter.",
-            Self::UnknownService { .. } => "Use a service named under `services` in the settings.",
-            Self::ServersAway => {
-                "Retry after the time in Retry-After; /v1/outbound on the admin listener shows the servers' status."
-            }
-            Self::ModelUnnamed => {
-                "Start the node with --model, or set model.folder or model.servers; `built-in` names a toy for tests."
-            }
-            Self::Refused { .. } => "Correct the request as the server's message says.",
-            Self::Entry(error) => error.hint(),
-            Self::ConversationMoved => {
-                "Send a conversation's messages one at a time; this message was not added to it."
-            }
-            Self::ConversationTooLong { .. } => "Start a new conversation with another session_id.",
-            Self::Model { .. } => "Retry once; if it persists, this node's log has the cause.",
-        }
-    }
-
     /// Returns the HTTP status of the error.
     #[must_use]
     pub const fn status(&self) -> StatusCode {
@@ -294,12 +227,12 @@ impl ProcessError {
             tracing::error!(code = "generation_failed", %reason, "the model failed");
         }
         if let Self::Entry(error) = self {
-            return Problem::from(error).documented_as("S002");
+            return Problem::from(error);
         }
-        let mut problem =
-            Problem::new(self.status(), self.code(), self.to_string()).hint(self.hint());
-        if let Some(code) = self.documented_code() {
-            problem = problem.documented_as(code);
+        let mut problem = Problem::new(self.status(), self.code(), self.to_string());
+        if matches!(self, Self::Busy { .. }) {
+            let hint = "retry after the time in Retry-After, or raise process.generations_concurrent_max or process.queue_max";
+            problem = problem.hint(hint);
         }
         if let Some(parameter) = self.parameter(prompt) {
             problem = problem.param(parameter);

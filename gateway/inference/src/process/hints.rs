@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ultrakv_cache::BlockAddress;
 use ultrakv_cache::prefetch::{SessionHint, SessionName};
+use ultrakv_cluster::block::{Hint, Lookup};
 
 use crate::process::compute::RequestContext;
 
@@ -23,6 +24,7 @@ impl RequestContext {
         if !self.inner.limits.cache || chain.is_empty() || !is_asked {
             // An earlier turn may have announced this one, whose blocks would be fetched again.
             let _busy = cluster
+                .cache()
                 .prefetch()
                 .hinted(&domain, session, SessionHint::Over);
             return;
@@ -33,12 +35,14 @@ impl RequestContext {
             let deadline = cluster.clock().deadline(HINT_TIMEOUT);
             let _cached = cluster
                 .blocks()
-                .match_prefix(&domain, &chain, deadline)
+                .locate(&domain, Lookup::prefix(&chain), deadline)
                 .await;
             // If the prefetch actor is busy, the blocks are fetched on demand instead.
-            let _busy = cluster
-                .prefetch()
-                .arrived(&domain, chain, block_tokens, Some(session));
+            let _busy =
+                cluster
+                    .cache()
+                    .prefetch()
+                    .arrived(&domain, chain, block_tokens, Some(session));
         });
     }
 
@@ -54,12 +58,15 @@ impl RequestContext {
         if let Some(session) = self.session_name() {
             let hint = SessionHint::Due { ms };
             // A dropped hint only costs latency.
-            let _busy = cluster.prefetch().hinted(&self.domain, session, hint);
+            let _busy = cluster
+                .cache()
+                .prefetch()
+                .hinted(&self.domain, session, hint);
         }
         let deadline = cluster.clock().deadline(HINT_TIMEOUT);
         if let Err(error) = cluster
             .blocks()
-            .expect(&self.domain, used, ms, deadline)
+            .hint(&self.domain, used, Hint::NextUse(ms), deadline)
             .await
         {
             tracing::debug!(%error, "a cache hint was not delivered");

@@ -155,13 +155,16 @@ impl Processor {
         node.attach(gateway_actor::branch(&admission, &services, &names))
             .await?;
         let limits = ProcessLimits::from_settings(settings);
-        cluster.prompts().configure(settings.prompts().clone());
         cluster
             .prompts()
-            .set_explains_misses(settings.insight().explain_misses);
+            .set_upgrades_salts(settings.model.upgrade_salts);
         cluster
+            .prompts()
+            .set_explains_misses(settings.insight.explain_misses);
+        cluster
+            .cache()
             .prefetch()
-            .set_reads_ahead(settings.remote_read_ahead());
+            .set_reads_ahead(settings.cache.remote_read_ahead);
         Ok(Self::from_parts(
             cluster,
             model,
@@ -174,8 +177,7 @@ impl Processor {
 
     /// Whether a duration in this service's `prompt_cache_retention` guarantees nothing.
     pub(crate) fn is_retention_hint(&self, service: &str) -> bool {
-        let prompts = self.inner.cluster.prompts();
-        prompts.settings().is_retention_hint(service)
+        self.inner.services.is_retention_hint(service)
     }
 
     /// Creates a pipeline whose actors the caller starts.
@@ -276,7 +278,7 @@ impl Processor {
         service: &str,
         purpose: &[u8],
     ) -> Result<[u8; 32], ProcessError> {
-        let domain = self.inner.cluster.domain(service, None)?;
+        let domain = self.inner.cluster.services().domain(service, None)?;
         Ok(*opaque_key(&domain.effective, purpose).as_bytes())
     }
 
@@ -326,7 +328,8 @@ impl Processor {
         let inner = &self.inner;
         let stopwatch = inner.clock.stopwatch();
         let salt = request.cache_salt.as_deref();
-        let domain = inner.cluster.numbers_domain(&caller.service, salt);
+        let services = inner.cluster.services();
+        let domain = services.numbers_domain(&caller.service, salt);
         let domain = domain.map_err(ProcessError::from);
         let domain = domain.inspect_err(|error| inner.recorder.failed(error))?;
         let lookup = inner.look_up(caller, &request, &extension, domain).await;
@@ -519,7 +522,7 @@ impl Inner {
         }
         let quotas = buckets(caller, Measure::Tokens);
         for (client, rate) in &quotas {
-            let allowance = self.cluster.count_used(client, *rate, 0).await;
+            let allowance = self.cluster.rates().charge(client, *rate, 0).await;
             if !allowance.is_granted {
                 let room_in = Duration::from_millis(allowance.wait_ms);
                 return Err(ProcessError::QuotaUsedUp { room_in });

@@ -156,7 +156,7 @@ impl Priority {
 #[derive(Debug, Clone, PartialEq)]
 pub struct ProcessRequest {
     /// The API that received the request.
-    pub door: InferenceApi,
+    pub api: InferenceApi,
     /// The prompt.
     pub prompt: Prompt,
     /// The sampling parameters.

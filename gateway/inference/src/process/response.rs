@@ -96,7 +96,7 @@ impl Inner {
     ) -> (Domain, Vec<u8>) {
         let mut name = [PREFIX, key.as_bytes()].concat();
         if let Some(salt) = &request.cache_salt
-            && let Ok(lasting) = self.cluster.domain(service, Some(salt))
+            && let Ok(lasting) = self.cluster.services().domain(service, Some(salt))
             && lasting.tag == domain.tag
             && lasting.effective != domain.effective
         {

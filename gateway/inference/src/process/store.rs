@@ -6,7 +6,7 @@ use ultrakv_base::to_usize;
 use ultrakv_cache::BlockAddress;
 use ultrakv_cache::placement::Affinity;
 use ultrakv_cluster::ClusterHandle;
-use ultrakv_cluster::block::ChainWriter;
+use ultrakv_cluster::block::{Branch, ChainWriter, Placement};
 use ultrakv_cluster::prompt::{PromptStore, hash_parts};
 
 /// The hash of the prefix that ends with a block of the embedded model, for the history of prompts.
@@ -39,14 +39,19 @@ impl WrittenChain {
             ..
         } = block;
         let first = to_usize(block.depth);
-        let mut writer = match self.writer.take().filter(|writer| first < writer.end()) {
+        let mut writer = match self.writer.take().filter(|writer| writer.room() > 0) {
             Some(writer) => writer,
             None => {
-                let chain = (self.addresses.as_slice(), first);
-                let placement = (header.payload_bytes, Affinity::Node);
-                cluster
-                    .blocks()
-                    .write_chain(domain, chain, placement, deadline)
+                let branch = Branch {
+                    chain: &self.addresses,
+                    first,
+                    block_bytes: header.payload_bytes,
+                    affinity: Affinity::Node,
+                    is_attachment: false,
+                };
+                let blocks = cluster.blocks();
+                blocks
+                    .write(domain, Placement::Branch(branch), deadline)
                     .await?
             }
         };

@@ -8,6 +8,7 @@ use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use ultrakv_cluster::storage::Folders;
 
 use ractor::{Actor, ActorRef};
 use tokio::task::JoinHandle;
@@ -64,7 +65,9 @@ async fn rig_of(slots: usize, queue: usize) -> Rig {
     let plan = NodePlan::from_settings(&settings.cache).unwrap();
     let node = Node::start(plan).await.unwrap();
     let plan = ClusterPlan::from_settings(&settings, "test");
-    let cluster = ClusterHandle::start(plan, &node).await.unwrap();
+    let cluster = ClusterHandle::start(plan, Folders::default(), &node)
+        .await
+        .unwrap();
     rig_on(Arc::new(node), cluster, slots, queue).await
 }
 
@@ -111,7 +114,7 @@ async fn rig_on(node: Arc<Node>, cluster: ClusterHandle, slots: usize, queue: us
 
 fn request(text: &str) -> ProcessRequest {
     ProcessRequest {
-        door: InferenceApi::Process,
+        api: InferenceApi::Process,
         prompt: Prompt::Text(text.to_owned()),
         sampling: Sampling {
             tokens_max: Some(6),
@@ -256,7 +259,7 @@ async fn irreproducible_responses_are_not_cached() {
     let rig = rig().await;
     let hot = |api, seed| {
         let mut request = ProcessRequest {
-            door: api,
+            api,
             ..request(TEXT)
         };
         request.sampling.temperature = 1.0;
@@ -511,7 +514,11 @@ async fn blocks_of_another_form_are_misses() {
         ("a", Dtype::F32, CacheUse::Prefix),
         ("b", Dtype::F16, CacheUse::None),
     ] {
-        let domain = rig.cluster.numbers_domain(service, None).unwrap();
+        let domain = rig
+            .cluster
+            .services()
+            .numbers_domain(service, None)
+            .unwrap();
         let space = KeySpace::new(&domain.effective, &inputs);
         // The keys are those of the model, whatever the form.
         let mut form = inputs;

@@ -200,7 +200,7 @@ impl RequestContext {
         let prompts = cluster.prompts();
         let mut salt = match prompts.named_salt(&self.service, own.unwrap_or_default()) {
             Some(salt) => salt,
-            None => server_salt(&cluster.domain(&self.service, own)?.effective),
+            None => server_salt(&cluster.services().domain(&self.service, own)?.effective),
         };
         if raw.keep.as_ref().is_some_and(|it| it.is_in_memory) {
             salt.push_str(IN_MEMORY_SUFFIX);

@@ -9,6 +9,7 @@ use serde::Deserialize;
 use ultrakv_actors::RequestError;
 use ultrakv_cache::BlockAddress;
 use ultrakv_cluster::ClusterHandle;
+use ultrakv_cluster::block::{Intent, Lookup};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::KEYS_MAX;
 
@@ -165,11 +166,14 @@ impl Request {
         for wanted in wanted.chunks(QUERY_ADDRESSES_MAX / self.parts) {
             let parts = wanted.iter().map(|it| self.parts_of(it.block, &it.name));
             let addresses = Vec::from_iter(parts.flatten());
-            let found = cluster
-                .blocks()
-                .find_attachments(&self.domain, chain, &addresses, self.deadline)
-                .await?;
-            flags.extend(found.chunks(self.parts).map(|it| !it.contains(&false)));
+            let lookup = Lookup::Each {
+                blocks: &addresses,
+                chain,
+                intent: Intent::Look,
+            };
+            let found = cluster.blocks().locate(&self.domain, lookup, self.deadline);
+            let found = found.await?.holders;
+            flags.extend(found.chunks(self.parts).map(|it| !it.contains(&None)));
             tokio::task::yield_now().await;
         }
         Ok(flags)

@@ -143,8 +143,7 @@ impl GpuRegion {
 
 fn failed(error: GpuError) -> Problem {
     match error {
-        GpuError::Lost(_) => Problem::unavailable("gpu_failed", error.to_string())
-            .hint("copy through host memory; restart the node to use the GPU again"),
+        GpuError::Lost(_) => Problem::unavailable("gpu_failed", error.to_string()),
         GpuError::Import(_) => no_ipc(error.to_string()),
         _ => invalid(error.to_string()),
     }
@@ -152,10 +151,8 @@ fn failed(error: GpuError) -> Problem {
 
 fn no_ipc(why: impl Into<String>) -> Problem {
     Problem::unavailable("gpu_ipc_unavailable", why)
-        .hint("copy through host memory, or see docs/gpu.md for what CUDA IPC needs")
 }
 
 pub(super) fn invalid(why: impl Into<String>) -> Problem {
     Problem::bad_request("gpu_pages_invalid", why)
-        .hint("register one set of GPU pages on a connection, inside their allocations, and name whole pages of it")
 }

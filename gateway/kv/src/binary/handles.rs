@@ -113,7 +113,6 @@ impl Handles {
         chain.cloned().ok_or_else(|| {
             let detail = "the handle has ended, is not of this namespace, or has fewer keys";
             Problem::bad_request("handle_invalid", detail)
-                .hint("send the chain's keys again, with handle 0")
         })
     }
 }

@@ -6,6 +6,7 @@ use ultrakv_actors::RequestError;
 use ultrakv_cache::BlockAddress;
 use ultrakv_cache::Hold;
 use ultrakv_cluster::ClusterHandle;
+use ultrakv_cluster::block::Hint;
 use ultrakv_gateway_core::problem::Problem;
 
 use super::checkpoint::Checkpoint;
@@ -62,11 +63,12 @@ impl Session {
         let cached = present / request.parts;
         let missing = &chain[cached * request.parts..];
         let allowed = request.count_allowed_late(&cluster, missing) / request.parts;
-        if allowed > 0
-            && let Some(first) = missing.first()
-        {
+        if allowed > 0 {
             // Only this node's policy has the blocks' history.
-            cluster.blocks().expect_branch_here(domain, *first).await;
+            let blocks = cluster.blocks();
+            blocks
+                .hint(domain, missing, Hint::ComingHere, request.deadline)
+                .await?;
         }
         Ok(to_json(&json!({
             "cached": cached,
@@ -127,7 +129,7 @@ impl Request {
         used.extend(checkpoint.iter().flat_map(|it| &it.attachments));
         cluster
             .blocks()
-            .count_engine_hit(&self.domain, chain, &used, self.deadline)
+            .hint(&self.domain, &used, Hint::EngineHit(chain), self.deadline)
             .await?;
         let Some(checkpoint) = checkpoint.filter(|it| !it.earlier.is_empty()) else {
             return Ok(());

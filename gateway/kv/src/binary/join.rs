@@ -185,7 +185,7 @@ async fn follow(
             Some(Command::End(outcomes)) => return Ok(outcomes),
             None => return Ok(vec![Outcome::NotStored]),
         };
-        let mut upload = Upload::from_part(state, &request.domain, part, request.deadline);
+        let mut upload = Upload::from_part(state, part, request.deadline);
         let run = &input.unread()[..upload.len()];
         let filled = input.fill(&mut upload, run).await;
         filled.map_err(|incomplete| incomplete.problem)?;

@@ -41,7 +41,7 @@ impl Request {
 
     /// The read of these blocks of the request's chain.
     pub(super) fn read_of<'a>(&'a self, items: &'a [ReadItem]) -> ReadRequest<'a> {
-        let mut read = ReadRequest::new(&self.domain, self.addresses(), items, self.deadline);
+        let mut read = ReadRequest::of_chain(&self.domain, self.addresses(), items, self.deadline);
         read.count_use = self.count_use();
         read
     }
@@ -85,7 +85,7 @@ impl Session {
         }
         let bytes = request.items.iter().map(|item| item.length);
         let bypasses_cpu_cache = bytes.fold(0, u64::saturating_add) > CACHED_BYTES_MAX;
-        let mut reader = cluster.blocks().read(read).await?;
+        let mut reader = cluster.blocks().read(read);
         let mut items = request.items.iter().zip(&wanted);
         let mut loaded = 0;
         while let Some(blocks) = reader.next_window().await? {
@@ -198,7 +198,6 @@ fn too_small(item: &Item, block_bytes: u64) -> Problem {
         item.index, item.length
     );
     Problem::bad_request("buffer_too_small", detail)
-        .hint("pass buffers at least as large as the stored blocks")
 }
 
 /// The bytes of one batch of a `LOAD`'s blocks, reserved from the limit on bytes that wait to be written to sockets.

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use ultrakv_actors::RequestError;
 use ultrakv_base::DebugUnwrap as _;
 use ultrakv_cache::placement::Affinity;
-use ultrakv_cluster::block::Location;
+use ultrakv_cluster::block::{Intent, Lookup};
 use ultrakv_cluster::{ClusterHandle, NodeId};
 use ultrakv_gateway_core::edge::spans::Span;
 use ultrakv_gateway_core::problem::Problem;
@@ -19,6 +19,13 @@ use super::session::{Session, to_json};
 
 /// An engine's own hit may end with windows and states of this many blocks before a lookup's `start`.
 const ATTACHED_BLOCKS_MAX: usize = 1_024;
+
+/// Where a block is, or where it belongs.
+#[derive(Clone, Copy)]
+struct Location {
+    node: NodeId,
+    is_cached: bool,
+}
 
 /// Where the whole blocks of a chain are, from a request's `start` on.
 #[derive(Clone)]
@@ -39,16 +46,20 @@ impl Placement {
         request: &Request,
         affinity: Affinity,
     ) -> Result<Self, Problem> {
-        let chain = (request.addresses(), request.start * request.parts);
+        let lookup = Lookup::Prefix {
+            chain: request.addresses(),
+            start: request.start * request.parts,
+            place_for: Some(affinity),
+        };
         let found = cluster
             .blocks()
-            .locate_chain(&request.domain, chain, affinity, request.deadline)
-            .await?;
+            .locate(&request.domain, lookup, request.deadline);
+        let found = found.await?;
         let mut holders: Vec<(NodeId, usize)> = Vec::new();
         for node in found
             .holders
             .chunks_exact(request.parts)
-            .filter_map(<[_]>::last)
+            .filter_map(|parts| parts.last()?.as_ref())
         {
             match holders.last_mut() {
                 Some((last, blocks)) if last == node => *blocks += 1,
@@ -84,7 +95,10 @@ impl Session {
             let chain = request.addresses().to_vec();
             // With no tokens the fetch is not weighed against the embedded model's prefill: an engine loads its hit in any case.
             // A busy prefetcher only costs time.
-            let _busy = cluster.prefetch().arrived(&request.domain, chain, 0, None);
+            let _busy = cluster
+                .cache()
+                .prefetch()
+                .arrived(&request.domain, chain, 0, None);
         }
         let (attachment_flags, usable) = request.use_hit(cluster, found.cached()).await?;
         request.count_lookup(cluster, unresolved, &found, usable);
@@ -118,21 +132,21 @@ impl Session {
                 .addresses()
                 .get(locations.len() + 1..)
                 .unwrap_or_default();
+            let lookup = Lookup::named(rest, Intent::Look);
             let rest = cluster
                 .blocks()
-                .locate(rest, request.deadline)
-                .await?
-                .into_iter();
+                .locate(&request.domain, lookup, request.deadline);
+            let rest = rest.await?.holders.into_iter();
             let missing = missing_at(target);
             locations.push(missing);
-            locations.extend(rest.map(|it| if it.is_cached { it } else { missing }));
+            locations.extend(rest.map(|holder| holder.map_or(missing, cached_at)));
         }
         body.put_u32_le(u32::try_from(locations.len()).unwrap_or(u32::MAX));
         let mut numbers = BTreeMap::new();
         let mut nodes = Vec::new();
         for location in locations {
             let number = *numbers.entry(location.node).or_insert_with(|| {
-                nodes.push(cluster.endpoint(location.node));
+                nodes.push(cluster.peers().endpoint(location.node));
                 // A cluster has at most 1 024 members.
                 u16::try_from(nodes.len() - 1).debug_unwrap_or(0)
             });

@@ -137,6 +137,7 @@ impl NodesResponse {
     fn of(state: &KvState, version: u32) -> Self {
         let nodes = state
             .cluster
+            .peers()
             .endpoints()
             .into_iter()
             .map(|node| NodeAddress {

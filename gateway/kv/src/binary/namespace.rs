@@ -9,6 +9,7 @@ use ultrakv_actors::clock::Deadline;
 use ultrakv_base::{DebugUnwrap as _, to_u64};
 use ultrakv_cache::{BlockAddress, BlockLayout, TTL_ADMITTED};
 use ultrakv_cluster::Tenant;
+use ultrakv_cluster::block::Hint;
 use ultrakv_cluster::prompt::{extend_hashes, hash_parts};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::gate::Admitted;
@@ -97,7 +98,7 @@ impl Request {
         let tenant = options
             .user
             .as_ref()
-            .and_then(|it| state.cluster.tenant(it));
+            .and_then(|it| state.cluster.services().tenant(it));
         let (domain, namespace, space, shape) =
             options.namespace(state, caller, tenant.as_ref())?;
         // A layout describes the chain's own blocks.
@@ -293,7 +294,12 @@ impl Request {
             let _ = state
                 .cluster
                 .blocks()
-                .expect(&self.domain, self.addresses(), ms, self.deadline)
+                .hint(
+                    &self.domain,
+                    self.addresses(),
+                    Hint::NextUse(ms),
+                    self.deadline,
+                )
                 .await;
         }
     }

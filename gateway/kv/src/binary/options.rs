@@ -171,10 +171,13 @@ impl Options {
         let shape = shape.transpose()?;
         let salt = self.salt.as_deref();
         let domain = match shape.as_ref().map(|shape| shape.stored.kind) {
-            None | Some(BlockKind::Opaque) => state.cluster.domain(&caller.service, salt)?,
-            Some(BlockKind::Kv | BlockKind::Latent) => {
-                state.cluster.numbers_domain(&caller.service, salt)?
+            None | Some(BlockKind::Opaque) => {
+                state.cluster.services().domain(&caller.service, salt)?
             }
+            Some(BlockKind::Kv | BlockKind::Latent) => state
+                .cluster
+                .services()
+                .numbers_domain(&caller.service, salt)?,
         };
         let encoded = shape.as_ref().map_or(&[][..], |shape| &shape.encoded);
         let encoded = &parts::encode_format(encoded, self.parts());
@@ -274,5 +277,4 @@ impl Layout {
 
 pub(super) fn invalid(detail: &str) -> Problem {
     Problem::bad_request("options_invalid", detail)
-        .hint("see docs/reference/binary-protocol.md for the options of a chain")
 }

@@ -164,7 +164,7 @@ impl Request {
             .engine
             .map_or(0, |it| it.local_blocks.saturating_sub(self.start));
         let missed = wanted.saturating_sub(hit.max(local));
-        cluster.count_lookup(
+        cluster.admin().count_lookup(
             service,
             model,
             (self.tokens_of(hit), self.tokens_of(missed)),

@@ -241,5 +241,4 @@ impl Source for Range<'_> {
 
 fn invalid(why: impl ToString) -> Problem {
     Problem::bad_request("region_invalid", why.to_string())
-        .hint("register a sealed memfd on this connection and stay inside it, or send the bytes on the socket")
 }

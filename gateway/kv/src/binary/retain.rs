@@ -4,6 +4,7 @@ use serde_json::json;
 use ultrakv_actors::{RetainError, RetainedPrefix, RetainedPrompt};
 use ultrakv_cache::BlockAddress;
 use ultrakv_cache::placement::Affinity;
+use ultrakv_cluster::block::Lookup;
 use ultrakv_cluster::prompt::{PromptChain, PromptOutcome, Ticket, hash_parts};
 use ultrakv_cluster::{ClusterHandle, NodeId};
 use ultrakv_gateway_core::problem::Problem;
@@ -90,18 +91,22 @@ impl Request {
     ) -> Result<RetainedPrefix, Problem> {
         let blocks = self.addresses();
         let attachments = self.attachments_to_retain(cluster).await?;
-        let mut found = cluster
-            .blocks()
-            .locate_chain(&self.domain, (blocks, 0), affinity, self.deadline)
-            .await?;
+        let lookup = Lookup::Prefix {
+            chain: blocks,
+            start: 0,
+            place_for: Some(affinity),
+        };
+        let found = cluster.blocks().locate(&self.domain, lookup, self.deadline);
+        let found = found.await?;
+        let mut holders = Vec::from_iter(found.leading());
         if self.prompt.reserve.is_some()
             && let Some(target) = found.target
         {
-            found.holders.resize(blocks.len(), target);
+            holders.resize(blocks.len(), target);
         }
         let chain = PromptChain {
             blocks,
-            holders: &found.holders,
+            holders: &holders,
             attachments: &attachments,
             reserved_bytes: self.prompt.reserve,
         };
@@ -113,8 +118,7 @@ impl Request {
         // A prefix lacks the windows and states of its own end.
         if kept.limit.is_some() && !self.attachments.is_empty() {
             kept.blocks = 0;
-            self.renew_earlier_attachments(cluster, &found.holders)
-                .await?;
+            self.renew_earlier_attachments(cluster, &holders).await?;
         }
         Ok(kept)
     }

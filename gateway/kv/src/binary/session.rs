@@ -276,8 +276,7 @@ impl Session {
                 "this node speaks versions {VERSION} to {VERSION_MAX}, not {}",
                 hello.version
             );
-            return Err(Problem::bad_request("version_unknown", detail)
-                .hint("upgrade the node, or use an older client"));
+            return Err(Problem::bad_request("version_unknown", detail));
         }
         let credential = Credential {
             token: hello.token,
@@ -299,7 +298,11 @@ impl Session {
                 .fallbacks
                 .record(reason, self.client.address, state.clock.now());
         }
-        let domain = state.cluster.numbers_domain(&caller.service, None).ok();
+        let domain = state
+            .cluster
+            .services()
+            .numbers_domain(&caller.service, None)
+            .ok();
         let is_plain = |encoding| matches!(encoding, Encoding::Raw | Encoding::Late(None));
         Ok(to_json(&NodesResponse {
             codecs: domain.map(|domain| !is_plain(domain.encoding())),
@@ -321,7 +324,6 @@ impl Session {
 
 fn malformed(why: impl ToString) -> Problem {
     Problem::bad_request("frame_invalid", why.to_string())
-        .hint("see docs/reference/binary-protocol.md for the frames and their limits")
 }
 
 fn error_frame(problem: &Problem) -> Vec<u8> {

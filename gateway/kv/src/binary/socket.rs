@@ -233,7 +233,6 @@ fn lost() -> Problem {
         "connection_lost",
         "the connection ended or stalled in the middle of a request",
     )
-    .hint("reconnect; send each request and read each response completely")
 }
 
 /// A Unix stream that keeps the file descriptor that arrives with the bytes. A read ends at a message that has one, so with

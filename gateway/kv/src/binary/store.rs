@@ -7,7 +7,7 @@ use futures::future::join;
 use ultrakv_actors::{BlockPut, PutError, RequestError, Stored};
 use ultrakv_cache::placement::Affinity;
 use ultrakv_cache::{BlockAddress, BlockHeader, Pin, PutRefusal};
-use ultrakv_cluster::block::ChainWriter;
+use ultrakv_cluster::block::{Branch, ChainWriter, Placement};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::{Item, Kind};
 
@@ -136,6 +136,7 @@ impl<'a> Store<'a> {
             let timeout = self.state.settings.limits.request_timeout;
             let deadline = self.state.clock.deadline(timeout);
             cluster
+                .blocks()
                 .remove(&request.domain, &overtaken, deadline)
                 .await?;
         }
@@ -182,20 +183,17 @@ impl<'a> Store<'a> {
             }
             _ => (request.addresses(), first.position()),
         };
-        let cluster = &self.state.cluster;
-        let mut writer = cluster
-            .blocks()
-            .write_chain(
-                &request.domain,
-                (chain, depth),
-                (first.length, Affinity::Node),
-                request.deadline,
-            )
-            .await?;
-        if is_attachment {
-            writer.for_attachment();
-        }
-        Ok(writer)
+        let branch = Branch {
+            chain,
+            first: depth,
+            block_bytes: first.length,
+            affinity: Affinity::Node,
+            is_attachment,
+        };
+        let blocks = self.state.cluster.blocks();
+        blocks
+            .write(&request.domain, Placement::Branch(branch), request.deadline)
+            .await
     }
 
     /// Stores the leading items, as far as they are consecutive and go to the writer's node.
@@ -208,12 +206,12 @@ impl<'a> Store<'a> {
         let request = self.request;
         let start = items.first().map_or(0, Item::position);
         // Each attachment is a branch of one block.
-        let end = if request.attachments.is_empty() {
-            writer.end()
+        let room = if request.attachments.is_empty() {
+            writer.room()
         } else {
-            start + 1
+            1
         };
-        let consecutive = items.iter().zip(start..end);
+        let consecutive = items.iter().take(room).zip(start..);
         let consecutive = consecutive.take_while(|(item, position)| item.position() == *position);
         let offered = &items[..consecutive.count()];
         let earlier = self.outcomes.len();
@@ -274,7 +272,7 @@ impl<'a> Store<'a> {
         };
         let committed = match self.has_gap() || whole == 0 {
             true => Ok(Vec::new()),
-            false => run.upload.commit_run(writer, whole).await,
+            false => run.upload.commit(writer, whole).await,
         };
         run.result.map_err(|incomplete| incomplete.problem)?;
         let committed = match committed {
@@ -307,7 +305,7 @@ async fn receive_run<'a>(
     let first = run.first().ok_or(PutError::from(PutRefusal::Malformed))?;
     input.ready(first).await?;
     let puts = Vec::from_iter(run.iter().filter_map(|item| put_of(request, item)));
-    let begun = Upload::begin_run(state, &request.domain, writer, puts, request.deadline);
+    let begun = Upload::begin(state, writer, puts, request.deadline);
     let mut upload = match begun.await {
         Ok(upload) => upload,
         Err(error) => return ignore_if_declined(error).map(|()| None),
@@ -350,8 +348,7 @@ fn check_lengths(request: &Request, length_max: u64) -> Result<(), Problem> {
                 "block {} has {} bytes, but its layout requires {bytes}",
                 item.index, item.length
             );
-            return Err(Problem::bad_request("layout_mismatch", detail)
-                .hint("declare the blocks' actual layout, or none"));
+            return Err(Problem::bad_request("layout_mismatch", detail));
         }
     }
     Ok(())

@@ -8,6 +8,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
 use ultrakv_base::to_usize;
+use ultrakv_cluster::block::ReadRequest;
 use ultrakv_gateway_core::extract::{Json, Params, Streamed};
 use ultrakv_gateway_core::limits::{ResponseDeadline, discard};
 use ultrakv_gateway_core::problem::Problem;
@@ -81,11 +82,8 @@ pub(super) async fn get_blocks(
     check_batch(&body.keys)?;
     check_distinct(&body.keys)?;
     let addresses = addresses(&domain, &body.keys);
-    let found = state
-        .cluster
-        .blocks()
-        .read_named(&domain, &addresses, deadline)
-        .await?;
+    let read = ReadRequest::named(&domain, &addresses, deadline);
+    let found = state.cluster.blocks().read(read).all().await?;
     let mut pieces = Pieces::default();
     for (address, block) in addresses.iter().zip(found) {
         let Some((block, checksum)) = checked(&address.key, block).await else {
@@ -116,9 +114,7 @@ fn check_distinct(keys: &[String]) -> Result<(), Problem> {
         None => Ok(()),
         Some(index) => {
             let detail = format!("keys[{index}] is a duplicate in this batch");
-            Err(Problem::bad_request("batch_repeats", detail)
-                .hint("request each block once")
-                .param("keys"))
+            Err(Problem::bad_request("batch_repeats", detail).param("keys"))
         }
     }
 }
@@ -204,7 +200,6 @@ pub(super) async fn put_blocks(
 
 fn invalid(error: FrameError) -> Problem {
     Problem::bad_request("frames_invalid", error.to_string())
-        .hint("see /docs for the framing of this route")
 }
 
 impl From<Result<PutResponse, Problem>> for PutResult {

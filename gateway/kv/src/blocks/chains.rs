@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ultrakv_actors::clock::Now;
 use ultrakv_cache::BlockKey;
-use ultrakv_cluster::block::NamedChain;
+use ultrakv_cluster::block::ChainWriter;
 
 /// The most chains that are kept. A further one is placed anew for each block.
 const CHAINS_MAX: usize = 4_096;
@@ -14,13 +14,13 @@ const OPEN_MS: u64 = 1_000;
 /// A chain that is being written.
 pub(super) struct OpenChain {
     /// `None` if the chain's last block was declined, which makes its successors useless.
-    pub(super) writer: Option<NamedChain>,
+    pub(super) writer: Option<ChainWriter>,
     pub(super) since: Now,
 }
 
 impl OpenChain {
     fn is_open(&self, now: Now) -> bool {
-        now.since_ms(self.since) < OPEN_MS && self.writer.as_ref().is_none_or(NamedChain::goes_on)
+        now.since_ms(self.since) < OPEN_MS && self.writer.as_ref().is_none_or(|it| it.room() > 0)
     }
 }
 

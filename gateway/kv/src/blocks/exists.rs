@@ -6,7 +6,7 @@
 
 use axum::extract::{Path, State};
 use serde::{Deserialize, Serialize};
-use ultrakv_cluster::block::Exists;
+use ultrakv_cluster::block::{Intent, Lookup};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::Json;
 use ultrakv_gateway_core::limits::ResponseDeadline;
@@ -84,24 +84,26 @@ pub(super) async fn exists(
         .is_some_and(|lease_ms| lease_ms == 0 || lease_ms > lease_ms_max)
     {
         let detail = format!("a lease must last 1 to {lease_ms_max} ms");
-        return Err(Problem::bad_request("lease_invalid", detail)
-            .hint("request a shorter lease, or raise cache.lease_ms_max")
-            .param("lease_ms"));
+        return Err(Problem::bad_request("lease_invalid", detail).param("lease_ms"));
     }
     let addresses = addresses(&domain, &body.keys);
+    let lookup = Lookup::named(
+        &addresses,
+        body.lease_ms.map_or(Intent::Read, Intent::Lease),
+    );
     let found = state
         .cluster
         .blocks()
-        .exists(&domain, &addresses, body.lease_ms, deadline)
+        .locate(&domain, lookup, deadline)
         .await?;
-    let prefix_blocks = found.prefix_blocks();
-    let Exists { present, held } = found;
+    let prefix_blocks = found.leading().count();
+    let present = found.are_cached();
     let lease = match body.lease_ms {
         Some(lease_ms) if prefix_blocks > 0 => {
             let until = state
                 .clock
                 .deadline(std::time::Duration::from_millis(lease_ms.into()));
-            let name = state.leases.hold(&caller.service, held, until)?;
+            let name = state.leases.hold(&caller.service, found.held, until)?;
             Some(LeaseResponse {
                 id: name.to_string(),
                 expires_in_ms: lease_ms,

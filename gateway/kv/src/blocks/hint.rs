@@ -4,6 +4,7 @@
 
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
+use ultrakv_cluster::block::Hint;
 use ultrakv_gateway_core::extract::Json;
 use ultrakv_gateway_core::limits::{NEXT_USE_MS_MAX, ResponseDeadline};
 use ultrakv_gateway_core::problem::Problem;
@@ -57,7 +58,7 @@ pub(super) async fn hints(
     let delivered = state
         .cluster
         .blocks()
-        .expect(&domain, &addresses, ms, deadline)
+        .hint(&domain, &addresses, Hint::NextUse(ms), deadline)
         .await;
     // An undelivered hint does not fail the request: the node that missed it evicts as before.
     Ok(axum::Json(HintsResponse {
@@ -70,9 +71,7 @@ pub(crate) fn next_use(ms: Option<u32>) -> Result<Option<u64>, Problem> {
     match ms {
         Some(ms) if ms == 0 || ms > NEXT_USE_MS_MAX => {
             let detail = format!("the next use must be 1 to {NEXT_USE_MS_MAX} ms ahead");
-            Err(Problem::bad_request("next_use_invalid", detail)
-                .hint("omit the hint for later uses")
-                .param("next_use_ms"))
+            Err(Problem::bad_request("next_use_invalid", detail).param("next_use_ms"))
         }
         ms => Ok(ms.map(u64::from)),
     }

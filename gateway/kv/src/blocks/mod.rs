@@ -64,9 +64,7 @@ fn check_batch(keys: &[String]) -> Result<(), Problem> {
             "a batch must have 1 to {BATCH_BLOCKS_MAX} keys, this one has {}",
             keys.len()
         );
-        return Err(Problem::bad_request("batch_size", detail)
-            .hint("split the batch")
-            .param("keys"));
+        return Err(Problem::bad_request("batch_size", detail).param("keys"));
     }
     for (index, key) in keys.iter().enumerate() {
         name::check(key.as_bytes(), &format!("keys[{index}]"))?;

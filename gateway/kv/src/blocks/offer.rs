@@ -9,8 +9,8 @@ use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{BlockPut, Domain, Stored};
-use ultrakv_cache::{BlockAddress, BlockHeader, BlockLayout, Pin};
-use ultrakv_cluster::block::Ack;
+use ultrakv_cache::{BlockHeader, BlockLayout, Pin};
+use ultrakv_cluster::block::{Ack, Intent, Lookup, Placement};
 use ultrakv_gateway_core::extract::Streamed;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
@@ -56,83 +56,66 @@ impl Offer<'_> {
         };
         // Wait for the first bytes, so that a request that sends nothing reserves no memory.
         poll_fn(|context| body.poll_next(context, 0)).await?;
-        if state.cluster.lanes().is_none() {
-            return self.upload(state, domain, put, body, deadline).await;
-        }
         let key = put.address.key;
         let now = state.clock.now();
-        let open = put
-            .parent
-            .and_then(|parent| state.open_chains.lock().take(&parent, now));
-        // A block that is cached stays where it is.
-        let is_new = open.is_some() && !is_cached(state, put.address, deadline).await?;
-        let mut chain = match open.filter(|_| is_new) {
-            Some(open) if open.writer.is_some() => open,
-            Some(open) if put.pin == Pin::None => {
-                state.open_chains.lock().insert(key, open, now);
+        let ack = self.ack.into();
+        let blocks = state.cluster.blocks();
+        let open = open_chain(state, domain, &put, deadline).await?;
+        let (mut writer, since) = match open {
+            Some(OpenChain {
+                writer: Some(mut writer),
+                since,
+            }) => {
+                writer.acknowledge(ack);
+                (writer, since)
+            }
+            Some(declined) if put.pin == Pin::None => {
+                state.open_chains.lock().insert(key, declined, now);
                 return Ok(Stored::NotAdmitted);
             }
-            _ => OpenChain {
-                writer: state
-                    .cluster
-                    .blocks()
-                    .write_named(domain, &put, deadline)
-                    .await?,
-                since: now,
-            },
-        };
-        let stored = match &mut chain.writer {
-            Some(writer) => {
-                let writer = writer.next_block(self.ack.into());
-                let mut upload =
-                    Upload::begin_run(state, domain, Some(writer), vec![put], deadline).await?;
-                self.receive(&mut upload, body).await?;
-                let stored = upload.commit_run(writer, 1).await?.pop();
-                writer.publish(0, deadline).await;
-                stored.unwrap_or(Stored::NotAdmitted)
+            _ => {
+                let writer = blocks.write(domain, Placement::Named(&put, ack), deadline);
+                (writer.await?, now)
             }
-            None => self.upload(state, domain, put, body, deadline).await?,
         };
-        if stored == Stored::NotAdmitted {
-            chain.writer = None;
-        }
-        // The successor of a block that was there already may be anywhere, or begin a branch.
-        if stored == Stored::NotAdmitted || stored != Stored::Known && chain.writer.is_some() {
-            state.open_chains.lock().insert(key, chain, now);
-        }
-        Ok(stored)
-    }
-
-    /// Stores the block on its slot's targets.
-    async fn upload(
-        &self,
-        state: &KvState,
-        domain: &Domain,
-        put: BlockPut,
-        body: &mut Streamed,
-        deadline: Deadline,
-    ) -> Result<Stored, Problem> {
-        let mut upload = Upload::begin(state, domain, put, self.ack.into(), deadline).await?;
-        self.receive(&mut upload, body).await?;
-        Ok(upload.commit().await?)
-    }
-
-    async fn receive(&self, upload: &mut Upload<'_>, body: &mut Streamed) -> Result<(), Problem> {
+        let mut upload = Upload::begin(state, Some(&writer), vec![put], deadline).await?;
         // The request's deadline bounds a stall.
-        upload
-            .receive(body, self.checksum.is_some(), Duration::MAX)
-            .await?;
-        self.checksum.map_or(Ok(()), |sum| upload.check(sum))
+        let received = upload.receive(body, self.checksum.is_some(), Duration::MAX);
+        received.await?;
+        if let Some(checksum) = self.checksum {
+            upload.check(checksum)?;
+        }
+        let stored = upload.commit(&mut writer, 1).await?.pop();
+        let stored = stored.unwrap_or(Stored::NotAdmitted);
+        writer.publish(0, deadline).await;
+        let writer = match stored {
+            // A standalone node's cache follows the chains by itself.
+            _ if state.cluster.peers().is_standalone() => return Ok(stored),
+            Stored::NotAdmitted => None,
+            Stored::Copies(_) if writer.room() > 0 => Some(writer),
+            // The successor of a block that was there already may be anywhere, or begin a branch.
+            Stored::Copies(_) | Stored::Known => return Ok(stored),
+        };
+        let chain = OpenChain { writer, since };
+        state.open_chains.lock().insert(key, chain, now);
+        Ok(stored)
     }
 }
 
-async fn is_cached(
+/// The open chain that a block continues. There is none for a block that is cached, which stays where it is.
+async fn open_chain(
     state: &KvState,
-    address: BlockAddress,
+    domain: &Domain,
+    put: &BlockPut,
     deadline: Deadline,
-) -> Result<bool, Problem> {
-    let found = state.cluster.blocks().locate(&[address], deadline).await?;
-    Ok(found.iter().any(|location| location.is_cached))
+) -> Result<Option<OpenChain>, Problem> {
+    let take = |parent| state.open_chains.lock().take(&parent, state.clock.now());
+    let Some(open) = put.parent.and_then(take) else {
+        return Ok(None);
+    };
+    let lookup = Lookup::named(std::slice::from_ref(&put.address), Intent::Look);
+    let found = state.cluster.blocks().locate(domain, lookup, deadline);
+    Ok(found.await?.leading().next().is_none().then_some(open))
 }
 
 impl Source for Streamed {
@@ -161,19 +144,17 @@ pub(super) fn length_max(state: &KvState) -> u64 {
 /// Refuses a block that is empty, is longer than `length_max`, or declares too many tokens.
 pub(crate) fn check_block(length: u64, tokens: u32, length_max: u64) -> Result<(), Problem> {
     if length == 0 {
-        return Err(
-            Problem::bad_request("block_empty", "a block must have at least one byte")
-                .hint("send the block's bytes as the body"),
-        );
+        return Err(Problem::bad_request(
+            "block_empty",
+            "a block must have at least one byte",
+        ));
     }
     if length > length_max {
         return Err(too_large("block_too_large", length, length_max));
     }
     if tokens > TOKENS_MAX {
         let detail = format!("a block can cover at most {TOKENS_MAX} tokens");
-        return Err(Problem::bad_request("tokens_invalid", detail)
-            .hint("send the token count of this block only")
-            .param("tokens"));
+        return Err(Problem::bad_request("tokens_invalid", detail).param("tokens"));
     }
     Ok(())
 }

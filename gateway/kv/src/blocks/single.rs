@@ -7,6 +7,7 @@ use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::BlockLease;
 use ultrakv_base::to_usize;
+use ultrakv_cluster::block::{Hint, ReadRequest};
 use ultrakv_gateway_core::extract::{Params, Streamed};
 use ultrakv_gateway_core::limits::{ResponseDeadline, discard};
 use ultrakv_gateway_core::problem::Problem;
@@ -87,11 +88,8 @@ pub(super) async fn get_block(
     let Target {
         domain, address, ..
     } = target;
-    let mut found = state
-        .cluster
-        .blocks()
-        .read_named(&domain, &[address], deadline)
-        .await?;
+    let read = ReadRequest::named(&domain, &[address], deadline);
+    let mut found = state.cluster.blocks().read(read).all().await?;
     let block = checked(&address.key, found.pop().flatten()).await;
     let (block, checksum) = block.ok_or_else(block_missing)?;
     let range = headers
@@ -124,7 +122,6 @@ fn block_response(
                 "range_unsatisfiable",
                 detail,
             )
-            .hint("request a range inside the block")
             .header(
                 header::CONTENT_RANGE,
                 size.unwrap_or(HeaderValue::from_static("bytes */*")),
@@ -240,7 +237,7 @@ pub(super) async fn put_block(
         // The block is stored even if the hint is not delivered.
         let _best_effort = cluster
             .blocks()
-            .expect(domain, &[target.address], ms, deadline)
+            .hint(domain, &[target.address], Hint::NextUse(ms), deadline)
             .await;
     }
     let status = match response.outcome {
@@ -269,7 +266,11 @@ pub(super) async fn delete_block(
     let Target {
         domain, address, ..
     } = target;
-    let removed = state.cluster.remove(&domain, &[address], deadline).await?;
+    let removed = state
+        .cluster
+        .blocks()
+        .remove(&domain, &[address], deadline)
+        .await?;
     Ok(axum::Json(DeleteResponse {
         removed: removed > 0,
     }))
@@ -283,13 +284,10 @@ fn parse_checksum(value: &HeaderValue) -> Result<u64, Problem> {
             "checksum_invalid",
             "the checksum is not 16 hexadecimal digits",
         )
-        .hint("send XXH3-64 of the body as 16 hexadecimal digits, or no checksum")
         .param(CHECKSUM.as_str())
     })
 }
 
 fn block_missing() -> Problem {
     Problem::not_found("block_missing", "no block with that name is cached")
-        .hint("a miss is normal: compute the block and store it")
-        .documented_as("E002")
 }

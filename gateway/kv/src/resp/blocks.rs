@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use ultrakv_actors::{BlockPut, PutError, RequestError, Stored};
+use ultrakv_actors::{BlockPut, PutError, RequestError};
 use ultrakv_base::to_u64;
 use ultrakv_cache::{BlockHeader, BlockLayout, Pin, PutRefusal};
 use ultrakv_cluster::OnlyIf;
-use ultrakv_cluster::block::Ack;
+use ultrakv_cluster::block::{Ack, ChainWriter, Intent, Lookup, Placement, ReadRequest};
 use ultrakv_gateway_core::problem::Problem;
 
 use super::batch::combine;
@@ -73,7 +73,10 @@ pub(super) async fn run(
         "del" | "unlink" => return delete(scope, arguments).await,
         "flushdb" | "flushall" => {
             check_flush(arguments)?;
-            let cleared = cluster.clear_computed(service, scope.deadline).await;
+            let cleared = cluster
+                .admin()
+                .clear_computed(service, scope.deadline)
+                .await;
             return cleared.map(|_report| Reply::OK).map_err(failed);
         }
         _ => return Err(unsupported(name, UNSUPPORTED_CONTEXT)),
@@ -88,7 +91,9 @@ async fn delete(scope: &Scope<'_>, keys: &[Bytes]) -> Outcome {
     for keys in keys.chunks(DELETE_KEYS_MAX) {
         let addresses = Vec::from_iter(keys.iter().map(|key| name::address(&scope.domain, key)));
         let cluster = &scope.state.cluster;
-        let outcome = cluster.remove(&scope.domain, &addresses, scope.deadline);
+        let outcome = cluster
+            .blocks()
+            .remove(&scope.domain, &addresses, scope.deadline);
         removed += outcome.await.map_err(failed)?;
     }
     Ok(Reply::count(removed))
@@ -97,11 +102,8 @@ async fn delete(scope: &Scope<'_>, keys: &[Bytes]) -> Outcome {
 async fn get(scope: &Scope<'_>, key: &[u8], budget: &mut Budget) -> Outcome {
     let cluster = &scope.state.cluster;
     let address = name::address(&scope.domain, key);
-    let addresses = [address];
-    let found = cluster
-        .blocks()
-        .read_named(&scope.domain, &addresses, scope.deadline);
-    let block = match found.await {
+    let read = ReadRequest::named(&scope.domain, &[address], scope.deadline);
+    let block = match cluster.blocks().read(read).all().await {
         Ok(mut found) => found.pop().flatten(),
         Err(RequestError::Busy) => None,
         Err(error) => return Err(failed(error)),
@@ -132,14 +134,13 @@ async fn exists(scope: &Scope<'_>, key: &[u8]) -> Result<bool, RequestError> {
         return Ok(true);
     }
     // This leases the block on another node, or reads it ahead from disk.
-    let found = cluster
-        .blocks()
-        .exists(domain, &addresses, Some(ms), scope.deadline);
-    Ok(Box::pin(found).await?.prefix_blocks() > 0)
+    let lookup = Lookup::named(&addresses, Intent::Lease(ms));
+    let found = cluster.blocks().locate(domain, lookup, scope.deadline);
+    Ok(Box::pin(found).await?.leading().next().is_some())
 }
 
 async fn set(scope: &Scope<'_>, key: &[u8], value: &Bytes, ttl_ms: Option<u64>) -> Outcome {
-    if let Some(mut upload) = begin(scope, key, value.len(), ttl_ms).await? {
+    if let Some((mut upload, writer)) = begin(scope, key, value.len(), ttl_ms).await? {
         let mut source = value.clone();
         let stall = scope.state.settings.limits.header_timeout;
         let received = upload.receive(&mut source, false, stall).await;
@@ -147,7 +148,7 @@ async fn set(scope: &Scope<'_>, key: &[u8], value: &Bytes, ttl_ms: Option<u64>) 
             return Ok(Reply::OK);
         }
         received.map_err(failed)?;
-        commit(upload).await?;
+        commit(upload, writer).await?;
     }
     Ok(Reply::OK)
 }
@@ -160,7 +161,7 @@ pub(super) async fn stream(
     connection: &mut Connection<'_>,
 ) -> Outcome {
     check_key(key)?;
-    let Some(mut upload) = begin(scope, key, length, None).await? else {
+    let Some((mut upload, writer)) = begin(scope, key, length, None).await? else {
         connection.end_value(length).await.map_err(failed)?;
         return Ok(Reply::OK);
     };
@@ -176,7 +177,7 @@ pub(super) async fn stream(
         return Ok(Reply::OK);
     }
     received.map_err(failed)?;
-    commit(upload).await?;
+    commit(upload, writer).await?;
     Ok(Reply::OK)
 }
 
@@ -186,7 +187,7 @@ async fn begin<'a>(
     key: &[u8],
     length: usize,
     ttl_ms: Option<u64>,
-) -> Outcome<Option<Upload<'a>>> {
+) -> Outcome<Option<(Upload<'a>, ChainWriter)>> {
     let state = &scope.state;
     let domain = &scope.domain;
     let length = to_u64(length);
@@ -201,12 +202,16 @@ async fn begin<'a>(
         pin: Pin::None,
         ttl_ms,
     };
-    let begun = Upload::begin(state, domain, put, Ack::One, scope.deadline).await;
-    unless_declined(begun)
+    let blocks = state.cluster.blocks();
+    let writer = blocks.write(domain, Placement::Slot(&put, Ack::One), scope.deadline);
+    let writer = writer.await.map_err(failed)?;
+    let begun = Upload::begin(state, Some(&writer), vec![put], scope.deadline).await;
+    Ok(unless_declined(begun)?.map(|upload| (upload, writer)))
 }
 
-async fn commit(upload: Upload<'_>) -> Outcome<Option<Stored>> {
-    unless_declined(upload.commit().await)
+async fn commit(upload: Upload<'_>, mut writer: ChainWriter) -> Outcome<()> {
+    let committed = Box::pin(upload.commit(&mut writer, 1)).await;
+    unless_declined(committed).map(drop)
 }
 
 fn is_busy(problem: &Problem) -> bool {

@@ -25,9 +25,7 @@ pub(super) fn check_key(key: &[u8]) -> Outcome<()> {
         "a key is limited to {KEY_BYTES_MAX} bytes, this one has {}",
         key.len()
     );
-    Err(error::failed(
-        Problem::bad_request("name_invalid", detail).hint("use a digest of the name"),
-    ))
+    Err(error::failed(Problem::bad_request("name_invalid", detail)))
 }
 
 /// What a command does with stored data.

@@ -308,5 +308,4 @@ fn cut_short() -> Problem {
         "value_length",
         "the value does not have the announced length",
     )
-    .hint("send the whole value, followed by CRLF")
 }

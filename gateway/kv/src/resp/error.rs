@@ -61,18 +61,16 @@ pub(super) fn failed(problem: impl Into<Problem>) -> Reply {
 /// Returns the error for a known command that is not supported in this context, which `context` describes.
 pub(super) fn unsupported(name: &str, context: &str) -> Reply {
     let detail = format!("'{name}' is not supported {context}");
-    failed(
-        Problem::bad_request("command_unsupported", detail)
-            .hint("see docs/redis.md for the supported commands"),
-    )
+    failed(Problem::bad_request("command_unsupported", detail))
 }
 
 pub(super) fn value_too_large() -> Reply {
     let detail = "the string exceeds maximum allowed size of 64 MiB";
-    failed(
-        Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "value_too_large", detail)
-            .hint("spread it over several keys"),
-    )
+    failed(Problem::new(
+        StatusCode::PAYLOAD_TOO_LARGE,
+        "value_too_large",
+        detail,
+    ))
 }
 
 pub(super) fn syntax() -> Reply {

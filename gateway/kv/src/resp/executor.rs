@@ -78,7 +78,8 @@ impl Executor {
             move |commands, deadline| owner::serve(KvState(parts.upgrade()?), commands, deadline);
         state
             .cluster
-            .entries(EntryAck::All)
+            .entries()
+            .with_ack(EntryAck::All)
             .serve_forwarded(Box::new(serve));
     }
 

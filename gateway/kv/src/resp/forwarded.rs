@@ -248,7 +248,7 @@ pub(super) fn unpack_request(
         .ok()
         .filter(|it| !it.has_blocks)?;
     if (state.default_ack(name) == EntryAck::Disk) != *is_disk
-        || state.cluster.domain(name, None).is_err()
+        || state.cluster.services().domain(name, None).is_err()
     {
         return None;
     }

@@ -46,10 +46,11 @@ fn refuse_beyond_limit(bytes: usize) -> Outcome<()> {
         return Ok(());
     }
     let detail = "a reply, a transaction or the unread commands exceed 64 MiB";
-    Err(failed(
-        Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "buffer_full", detail)
-            .hint("name fewer keys in one command, or use SCAN in place of KEYS"),
-    ))
+    Err(failed(Problem::new(
+        StatusCode::PAYLOAD_TOO_LARGE,
+        "buffer_full",
+        detail,
+    )))
 }
 
 /// The bytes of one buffer of a Redis connection, counted against the memory limits.

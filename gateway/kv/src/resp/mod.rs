@@ -101,7 +101,7 @@ impl RespProtocol {
     ) -> Self {
         let address = topology::advertised(&state, cluster);
         if !address.ip().is_unspecified() {
-            state.cluster.set_resp_address(address);
+            state.cluster.entries().set_resp_address(address);
         }
         let window_permits = state.settings.limits.requests_concurrent_max.div_ceil(2);
         let shared = Arc::new(Shared {

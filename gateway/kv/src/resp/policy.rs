@@ -217,7 +217,7 @@ pub(super) async fn set(scope: &Scope<'_>, policy: Policy) -> Result<(), Problem
 
 /// Continues the conversions that a failure has interrupted.
 pub(super) fn resume(state: &KvState) {
-    for name in state.cluster.services() {
+    for name in state.cluster.services().names() {
         if let Ok(service) = executor::service(state, &name) {
             finish(state, service);
         }

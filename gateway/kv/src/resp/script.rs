@@ -111,10 +111,11 @@ fn sha1(bytes: &[u8]) -> String {
 
 fn stopped() -> Reply {
     let detail = "the script exceeded 5 s or 64 MiB, and nothing was written";
-    failed(
-        Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "script_stopped", detail)
-            .hint("do less work in one call"),
-    )
+    failed(Problem::new(
+        StatusCode::UNPROCESSABLE_ENTITY,
+        "script_stopped",
+        detail,
+    ))
 }
 
 /// Splits the arguments of `EVAL` after the script into `KEYS` and `ARGV`.

@@ -78,7 +78,7 @@ pub(super) fn config(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
         return Err(arity("config|get"));
     }
     let settings = &scope.state.settings;
-    let is_logged = scope.state.cluster.has_entry_log();
+    let is_logged = scope.state.cluster.admin().has_entry_log();
     let mut remaining = vec![
         (
             "appendonly",

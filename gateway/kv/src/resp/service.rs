@@ -103,7 +103,11 @@ impl Service {
         Self {
             name: name.to_owned(),
             has_blocks: values == Some("blocks"),
-            entries: state.cluster.entries(state.default_ack(name)).deferred(),
+            entries: state
+                .cluster
+                .entries()
+                .with_ack(state.default_ack(name))
+                .deferred(),
             index,
             script_calls: Semaphore::new(requests_max.div_ceil(4)),
             window_permits: Semaphore::new((3 * requests_max).div_ceil(8)),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use ultrakv_cluster::storage::Folders;
 
 use redis::{Connection, Value};
 use tokio::runtime::Runtime;
@@ -37,7 +38,9 @@ impl Server {
         let plan = NodePlan::from_settings(&settings.cache).unwrap();
         let node = runtime.block_on(Node::start(plan)).unwrap();
         let plan = ClusterPlan::from_settings(&settings, "test");
-        let cluster = runtime.block_on(ClusterHandle::start(plan, &node)).unwrap();
+        let cluster = runtime
+            .block_on(ClusterHandle::start(plan, Folders::default(), &node))
+            .unwrap();
         let (clock, entered) = (node.clock().clone(), runtime.enter());
         let gate = Gate {
             access: Access::of(&settings, &mut Vec::new()).unwrap(),

@@ -20,7 +20,7 @@ pub(super) fn advertised(state: &KvState, mut bound: SocketAddr) -> SocketAddr {
     let settings = &state.settings;
     let cluster = &state.cluster;
     if bound.ip().is_unspecified() {
-        let main = cluster.endpoint(cluster.node_id()).address;
+        let main = cluster.peers().endpoint(cluster.node_id()).address;
         let hosts = [Some(main.as_str()), settings.cluster.advertise.as_deref()];
         let mut hosts = hosts.into_iter().flatten();
         if let Some(host) = hosts.find_map(|host| host.parse::<SocketAddr>().ok()) {
@@ -60,7 +60,7 @@ pub(super) async fn run(scope: &Scope<'_>, own: SocketAddr, arguments: &[Bytes])
 async fn owners(scope: &Scope<'_>, own: SocketAddr) -> Owners {
     let cluster = &scope.state.cluster;
     let mut owners = Owners::new();
-    let ranges = cluster.slot_owners(scope.deadline).await;
+    let ranges = cluster.admin().slot_owners(scope.deadline).await;
     for range in ranges {
         let owner = match range.address {
             Some(address) => (id(range.node), address),

@@ -12,7 +12,7 @@ use crate::KvState;
 
 impl GuardedValues for KvState {
     fn internal_domains(&self, service: &str) -> Vec<[u8; 32]> {
-        let entries = self.cluster.entries(EntryAck::All);
+        let entries = self.cluster.entries().with_ack(EntryAck::All);
         let store = Store::new(self, &entries, service, Deadline::NEVER);
         let domains = [RECORDS, PARTS]
             .into_iter()
@@ -27,7 +27,7 @@ impl GuardedValues for KvState {
         cut: &'a Cut,
     ) -> BoxFuture<'a, Result<Vec<CopyEntry>, BackupError>> {
         Box::pin(async move {
-            let entries = self.cluster.entries(EntryAck::All);
+            let entries = self.cluster.entries().with_ack(EntryAck::All);
             let store = Store::new(self, &entries, service, Deadline::NEVER);
             match store.unlocked(entry, cut).await? {
                 Some(head) => store.with_parts(head, cut).await,

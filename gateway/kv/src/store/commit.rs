@@ -76,7 +76,6 @@ pub(crate) fn too_large() -> Problem {
         "transaction_too_large",
         detail,
     )
-    .hint("split it, or use a pipeline without MULTI")
 }
 
 impl Old {

@@ -116,7 +116,6 @@ impl Store<'_> {
             return Ok(None);
         }
         let detail = "a part of this value is missing";
-        Err(Problem::new(StatusCode::GONE, "value_incomplete", detail)
-            .hint("write the key again, or delete it"))
+        Err(Problem::new(StatusCode::GONE, "value_incomplete", detail))
     }
 }

@@ -332,8 +332,11 @@ impl Store<'_> {
 
 /// Ends the transactions that stopped nodes abandoned, for all services. Failures are left for the next call.
 pub(crate) async fn sweep(state: &KvState) {
-    for service in state.cluster.services() {
-        let entries = state.cluster.entries(state.durable_ack(&service));
+    for service in state.cluster.services().names() {
+        let entries = state
+            .cluster
+            .entries()
+            .with_ack(state.durable_ack(&service));
         let deadline = state.clock.deadline(state.settings.limits.request_timeout);
         let store = Store::new(state, &entries, &service, deadline);
         if let Err(error) = store.sweep().await {

@@ -1,7 +1,6 @@
 //! Divides an upload among several senders, which fill their blocks at the same time.
 
 use tokio::sync::OwnedSemaphorePermit;
-use ultrakv_actors::Domain;
 use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::problem::Problem;
 
@@ -58,17 +57,12 @@ impl<'a> Upload<'a> {
     }
 
     /// An upload that receives the blocks of a part. It ends with [`Self::into_part`], and not with a commit.
-    pub(crate) fn from_part(
-        state: &'a KvState,
-        domain: &'a Domain,
-        part: UploadPart,
-        deadline: Deadline,
-    ) -> Self {
+    pub(crate) fn from_part(state: &'a KvState, part: UploadPart, deadline: Deadline) -> Self {
         Self {
             blocks: part.blocks,
             share: part.share,
             heap: part.heap,
-            ..Self::new(state, domain, Vec::new(), None, None, deadline)
+            ..Self::new(state, Vec::new(), None, None, deadline)
         }
     }
 

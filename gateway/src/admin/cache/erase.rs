@@ -113,11 +113,16 @@ pub(super) async fn erase(
     }
     extract::check_salt(&cache_salt, "cache_salt")?;
     let cluster = &state.cluster;
-    let plain = cluster.domain(&caller.service, Some(&cache_salt))?;
-    let numbers = cluster.numbers_domain(&caller.service, Some(&cache_salt))?;
+    let plain = cluster
+        .services()
+        .domain(&caller.service, Some(&cache_salt))?;
+    let numbers = cluster
+        .services()
+        .numbers_domain(&caller.service, Some(&cache_salt))?;
     let delete = |domain| {
         cluster
-            .delete_own_entries(domain, deadline)
+            .entries()
+            .delete_own(domain, deadline)
             .map_err(|error| error.to_string())
     };
     let entries = async {

@@ -44,12 +44,12 @@ impl SettingsResponse {
         let cache = &state.settings.cache;
         let own = state.settings.services.get(service);
         let configured = own.and_then(|own| own.strategy).unwrap_or(cache.strategy);
-        let runtime_strategy = state.cluster.strategy(service);
+        let runtime_strategy = state.cluster.admin().strategy(service);
         let own_ratio = own.and_then(|own| own.options.ratio_ppm);
         let ratio = own_ratio
             .map(|ppm| f64::from(ppm) / 1e6)
             .or(cache.encoding.ratio);
-        let storage = state.cluster.storage(service);
+        let storage = state.cluster.services().storage(service);
         let (use_compression, lossy) = match storage.map(|storage| storage.encoding()) {
             None | Some(BlockEncoding::Raw | BlockEncoding::Late { error_ppm: 0, .. }) => {
                 (false, None)
@@ -58,7 +58,7 @@ impl SettingsResponse {
             Some(BlockEncoding::Exact { .. }) => (true, None),
             Some(BlockEncoding::Lossy { coarsest, .. }) => (true, Some(coarsest)),
         };
-        let budget = state.cluster.budget();
+        let budget = state.cluster.cache().budget();
         Self {
             service: service.to_owned(),
             enabled: cache.enabled,

@@ -25,7 +25,6 @@ impl<S: Send + Sync> FromRequestParts<S> for NodePath {
                 "node_id_invalid",
                 "the path does not contain a valid node id",
             )
-            .hint("an id is 32 hexadecimal digits in lower case; /v1/cluster/layout lists them")
             .param("id")
         })
     }
@@ -41,7 +40,6 @@ impl<S: Send + Sync> FromRequestParts<S> for JobPath {
         let text = id(parts, state).await?;
         JobId::parse(&text).map(Self).ok_or_else(|| {
             Problem::bad_request("job_id_invalid", "the path does not contain a valid job id")
-                .hint("an id is 32 hexadecimal digits in lower case; /v1/cluster/jobs lists them")
                 .param("id")
         })
     }
@@ -50,9 +48,7 @@ impl<S: Send + Sync> FromRequestParts<S> for JobPath {
 async fn id<S: Send + Sync>(parts: &mut Parts, state: &S) -> Result<String, Problem> {
     let path = Path::<String>::from_request_parts(parts, state).await;
     path.map(|Path(text)| text).map_err(|rejection| {
-        Problem::bad_request("path_invalid", rejection.body_text())
-            .hint("put the id in the path exactly as the API returned it")
-            .param("id")
+        Problem::bad_request("path_invalid", rejection.body_text()).param("id")
     })
 }
 
@@ -131,8 +127,6 @@ impl JoinBody {
             return Ok(self.seeds);
         }
         let detail = format!("seeds must list 1 to {SEEDS_MAX} members");
-        Err(Problem::bad_request("seeds_count", detail)
-            .hint("give a member's advertised address, such as `node-1:7802`")
-            .param("seeds"))
+        Err(Problem::bad_request("seeds_count", detail).param("seeds"))
     }
 }

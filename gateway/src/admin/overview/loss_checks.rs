@@ -27,7 +27,7 @@ pub(super) fn findings(state: &AppState) -> Vec<Finding> {
         ));
     }
     if let Some(path) = state.settings.main_folder()
-        && state.cluster.has_entry_log()
+        && state.cluster.admin().has_entry_log()
         && matches!(path.try_exists(), Ok(false))
     {
         let detail = format!(

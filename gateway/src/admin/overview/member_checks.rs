@@ -6,7 +6,7 @@ use crate::overview::Finding;
 
 pub(super) fn findings(cluster: &ClusterHandle) -> Vec<Finding> {
     let mut found = Vec::new();
-    for (key, values) in cluster.differing_settings() {
+    for (key, values) in cluster.admin().differing_settings() {
         let values = values.iter().map(|(value, names)| describe(value, names));
         let detail = format!("{key} is {}", Vec::from_iter(values).join(", but "));
         let advice = "give all members the same value, and restart those that had another";
@@ -17,7 +17,7 @@ pub(super) fn findings(cluster: &ClusterHandle) -> Vec<Finding> {
             advice,
         ));
     }
-    let refused = cluster.refused_services();
+    let refused = cluster.admin().refused_services();
     if !refused.is_empty() {
         let detail = format!(
             "the cluster's table of services is full, so these are refused: {}",
@@ -31,7 +31,7 @@ pub(super) fn findings(cluster: &ClusterHandle) -> Vec<Finding> {
             advice,
         ));
     }
-    for (service, nodes) in cluster.overflowed_services() {
+    for (service, nodes) in cluster.admin().overflowed_services() {
         let detail = format!(
             "the service {service} has deleted more than the cluster can log; absent members that will drop its blocks: {nodes}"
         );

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use ultrakv_actors::{DiskStatus, GpuReport};
+use ultrakv_base::errors;
 use ultrakv_config::Warning;
 use ultrakv_gateway_core::outbound::Circuit;
 use ultrakv_gateway_inference::stats::{StatsSnapshot, ratio};
@@ -36,11 +37,11 @@ pub(super) async fn findings(
     found.extend(stored_work(state).await);
     found.extend(super::loss_checks::findings(state));
     found.extend(super::redis_checks::findings(state));
-    found.extend(super::gpu_checks::findings(gpus, state.settings.hardware()));
+    found.extend(super::gpu_checks::findings(gpus, &state.settings.hardware));
     for warning in state.certificates.warnings(state.clock.unix()) {
         found.push(of_warning("certificates", warning.code, &warning));
     }
-    if let Some((detail, settings)) = state.cluster.slow_round_trip() {
+    if let Some((detail, settings)) = state.cluster.admin().slow_round_trip() {
         let advice = format!("on every node, set {settings}");
         found.push(Finding::problem(
             "round_trips",
@@ -49,7 +50,13 @@ pub(super) async fn findings(
             &advice,
         ));
     }
-    for limit in state.cluster.limits().iter().filter(|it| it.is_near()) {
+    for limit in state
+        .cluster
+        .admin()
+        .limits()
+        .iter()
+        .filter(|it| it.is_near())
+    {
         let detail = format!(
             "{} is at {} of {}; at the limit, {}",
             limit.name, limit.used, limit.max, limit.effect
@@ -81,7 +88,7 @@ pub(super) async fn findings(
             "disk",
             "backup_failing",
             detail,
-            error.hint(),
+            errors::hint(error.code()),
         ));
     }
     found
@@ -106,7 +113,7 @@ fn fallbacks(found: &mut Vec<Finding>, state: &AppState) {
 }
 
 fn rdma(found: &mut Vec<Finding>, state: &AppState) {
-    let Some(report) = state.cluster.rdma() else {
+    let Some(report) = state.cluster.admin().rdma() else {
         return;
     };
     let mut problem = |code, detail: String| {
@@ -229,7 +236,7 @@ fn memory(found: &mut Vec<Finding>, state: &AppState, stats: &StatsSnapshot) {
         found.push(of_warning("memory", "memory_beyond_limit", warning));
     }
     let usage = stats.cache().usage;
-    let budget = state.cluster.budget();
+    let budget = state.cluster.cache().budget();
     let reached = |what: &str, used: u64, limit: u64| {
         let [used_text, limit_text] =
             [used, limit].map(|bytes| ByteSize(bytes).display().iec().to_string());
@@ -259,14 +266,22 @@ fn memory(found: &mut Vec<Finding>, state: &AppState, stats: &StatsSnapshot) {
 async fn stored_work(state: &AppState) -> Option<Finding> {
     let settings = &state.settings;
     let deadline = state.clock.deadline(SHARDS_TIMEOUT);
-    let budget = state.cluster.budget().entry_bytes_max;
+    let budget = state.cluster.cache().budget().entry_bytes_max;
     let mut full = Vec::new();
     for (name, service) in &settings.services {
         if settings.service_doors.open && service.profile.is_some() {
-            let quota = state.cluster.quota(name).bytes_max.or(service.bytes_max);
-            let limit = quota.map_or(budget, |it| budget.min(it / state.cluster.quota_parts()));
+            let quota = state
+                .cluster
+                .admin()
+                .quota(name)
+                .bytes_max
+                .or(service.bytes_max);
+            let limit = quota.map_or(budget, |it| {
+                budget.min(it / state.cluster.admin().quota_parts())
+            });
             let room = state
                 .cluster
+                .admin()
                 .room_to_keep(name, limit / 4, deadline)
                 .await
                 .ok()?;

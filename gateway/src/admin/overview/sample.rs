@@ -16,7 +16,7 @@ pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
     let stats = StatsSnapshot::gather(&state.stats).await;
     stats.shards.as_ref()?;
     let writes = cluster.cache().write_counts(deadline).await.ok()?;
-    let uses = cluster.service_uses(deadline).await.ok()?;
+    let uses = cluster.admin().service_uses(deadline).await.ok()?;
     let gpus = cluster.cache().gpu_report();
     let services = uses.into_iter().map(|used| ServiceUsage {
         name: used.services.join(", "),
@@ -32,11 +32,11 @@ pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
         hits: gpu.hits,
     });
     Some(NodeStats {
-        boot_id: cluster.boot_id().to_string(),
+        boot_id: cluster.admin().boot_id().to_string(),
         uptime_ms: to_millis(state.stats.uptime.elapsed()),
         counters: counters(state, &stats, &writes),
         history: state.history.read().await,
-        models: cluster.model_lookups(),
+        models: cluster.admin().model_lookups(),
         misses: cluster.prompts().miss_counts(),
         curve: cluster.prompts().capacity_curve(),
         servers: state
@@ -68,7 +68,7 @@ async fn activity(state: &AppState) -> Vec<ServiceActivity> {
 fn counters(state: &AppState, stats: &StatsSnapshot, writes: &[WriteCounts]) -> Counters {
     let process = &stats.process;
     let cache = stats.cache();
-    let traffic = state.cluster.blocks().traffic();
+    let traffic = state.cluster.blocks().traffic().totals();
     let sum = |field: fn(&WriteCounts) -> u64| writes.iter().map(field).sum::<u64>();
     let disk = stats.disk.as_ref();
     let evicted = disk.map_or(cache.evicted, |disk| disk.evicted + disk.dropped);
@@ -97,7 +97,7 @@ fn tiers(state: &AppState, stats: &StatsSnapshot, gpus: &[GpuShardReport]) -> Ve
         blocks,
     };
     let cache = stats.cache();
-    let budget = state.cluster.budget();
+    let budget = state.cluster.cache().budget();
     let sum = |field: fn(&GpuShardReport) -> u64| gpus.iter().map(field).sum::<u64>();
     let mut tiers = Vec::new();
     if !gpus.is_empty() {

@@ -20,8 +20,8 @@ pub(super) struct ArenaServices(BTreeMap<ArenaId, Vec<String>>);
 impl ArenaServices {
     pub(super) fn of(cluster: &ClusterHandle) -> Self {
         let mut arena_services: BTreeMap<ArenaId, Vec<String>> = BTreeMap::new();
-        for service in cluster.services() {
-            if let Ok(domain) = cluster.domain(&service, None) {
+        for service in cluster.services().names() {
+            if let Ok(domain) = cluster.services().domain(&service, None) {
                 arena_services
                     .entry(domain.arena)
                     .or_default()

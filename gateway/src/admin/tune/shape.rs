@@ -65,11 +65,7 @@ impl StrategyBody {
             provided("error_max", self.error_max),
             provided("prefetch_blocks", self.prefetch_blocks),
         ];
-        let invalid = |detail: String| {
-            Problem::bad_request("strategy_option_invalid", detail).hint(
-                "send options together with a strategy, with the values that are valid under `services.<name>`",
-            )
-        };
+        let invalid = |detail: String| Problem::bad_request("strategy_option_invalid", detail);
         let options = StrategyOptions::parse(provided.into_iter().flatten())
             .map_err(|wrong| invalid(format!("{}: {}", wrong.key, wrong.reason)))?;
         if self.strategy.is_none() && !options.is_empty() {
@@ -111,8 +107,8 @@ impl StrategyResponse {
         let settings = &state.settings;
         let own = settings.services.get(&service).and_then(|it| it.strategy);
         let configured = own.unwrap_or(settings.cache.strategy).name();
-        let runtime_strategy = state.cluster.strategy(&service);
-        let storage = state.cluster.storage(&service);
+        let runtime_strategy = state.cluster.admin().strategy(&service);
+        let storage = state.cluster.services().storage(&service);
         let (stored, coarsest, error_ppm) = match storage.map(|it| it.encoding()) {
             None | Some(BlockEncoding::Raw) => ("raw", None, 0),
             Some(BlockEncoding::Exact { coarsest }) => ("exact", Some(coarsest.name()), 0),

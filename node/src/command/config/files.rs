@@ -6,6 +6,7 @@ use std::path::Path;
 
 use rustix::fs::{Access as Mode, access};
 use ultrakv_actors::{Clock, Entropy};
+use ultrakv_base::errors;
 use ultrakv_cluster::transport::tls::Credentials;
 use ultrakv_config::{Loaded, ModelSource, Origin, OutboundSettings, Problem, Warning};
 use ultrakv_gateway::Tls;
@@ -69,7 +70,7 @@ impl Check<'_> {
                 AuthError::Signers(_) => ("auth.signer_file", auth.signer_file.take()),
                 AuthError::Keys(_) => ("auth.jwt_keys", None),
             };
-            self.refuse(key, error.code(), &error, error.hint());
+            self.refuse(key, error.code(), &error, errors::hint(error.code()));
             if file.is_none() {
                 break;
             }
@@ -83,13 +84,18 @@ impl Check<'_> {
             ("admin.tls_cert", &settings.admin),
         ] {
             if let Some(Err(error)) = listener.tls().map(|files| Tls::read(key, &files)) {
-                self.refuse(key, error.code(), &error, error.hint());
+                self.refuse(key, error.code(), &error, errors::hint(error.code()));
             }
         }
         if let Some(folder) = &settings.cluster.certs
             && let Err(error) = Credentials::load(folder, Clock::machine().unix())
         {
-            self.refuse("cluster.certs", error.code(), &error, error.hint());
+            self.refuse(
+                "cluster.certs",
+                error.code(),
+                &error,
+                errors::hint(error.code()),
+            );
         }
     }
 
@@ -112,7 +118,7 @@ impl Check<'_> {
         };
         match hub::local_folder(given).map(|folder| ultrakv_model::files::check_folder(&folder)) {
             Some(Ok(())) => {}
-            Some(Err(error)) => self.refuse(KEY, error.code(), &error, error.hint()),
+            Some(Err(error)) => self.refuse(KEY, error.code(), &error, errors::hint(error.code())),
             None => self.warnings.push(Warning {
                 code: "config.model_not_cached",
                 key: KEY.to_owned(),

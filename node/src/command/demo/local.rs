@@ -73,7 +73,7 @@ pub(crate) fn run(arguments: &SettingsArguments, count: u16) -> Result<(), Failu
     crate::command::block_on(async {
         let mut interrupts = Interrupts::listen()?;
         let (folder, fate) = match arguments.data.as_deref() {
-            None if loaded.settings.lifecycle().ephemeral => {
+            None if loaded.settings.lifecycle.ephemeral => {
                 (Folder::temporary()?, ", which is removed at the end")
             }
             path => (Folder::kept(Path::new(path.unwrap_or(FOLDER)), count)?, ""),
@@ -102,7 +102,7 @@ async fn start(
     if let ModelSource::Folder(given) = &settings.model.source {
         hub::folder(given, Part::Whole).await?;
     }
-    if let Some(given) = &settings.embedding().folder {
+    if let Some(given) = &settings.embedding.folder {
         hub::folder(given, Part::Encoder).await?;
     }
     let mut files: Vec<OsString> = Vec::new();

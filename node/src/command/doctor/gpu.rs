@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::Serialize;
 use ultrakv_actors::clock::Clock;
 use ultrakv_actors::device::{Device as _, HostDevice, Memory};
+use ultrakv_base::errors;
 use ultrakv_gpu::Fallback;
 use ultrakv_gpu::{DeviceRanges, Gpu, GpuInfo, Import, Unavailable};
 
@@ -51,7 +52,7 @@ impl From<Unavailable> for Problem {
     fn from(why: Unavailable) -> Self {
         let code = why.code();
         let detail = why.to_string();
-        let hint = why.hint();
+        let hint = errors::hint(why.code());
         Self { code, detail, hint }
     }
 }
@@ -193,11 +194,11 @@ fn wrong_bytes(copy: &str) -> Box<dyn Error> {
     Unavailable::SelfTestFailed(format!("{copy} gave wrong bytes")).into()
 }
 
-const fn warning(feature: Fallback, detail: String) -> Problem {
+fn warning(feature: Fallback, detail: String) -> Problem {
     Problem {
         code: feature.code(),
         detail,
-        hint: feature.hint(),
+        hint: errors::hint(feature.code()),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests that batches round-trip and that all other bytes are rejected.
 
 use std::assert_matches;
+use ultrakv_base::errors;
 
 use proptest::prelude::*;
 
@@ -197,7 +198,7 @@ fn every_error_has_its_own_name_and_a_hint() {
     assert!(
         errors
             .iter()
-            .all(|error| !error.hint().is_empty() && !error.to_string().is_empty())
+            .all(|error| !errors::hint(error.code()).is_empty() && !error.to_string().is_empty())
     );
     let too_long = decode(&sealed(&vec![0; BATCH_BYTES_MAX])).unwrap_err();
     assert_matches!(too_long, BatchError::Length { .. });

@@ -49,7 +49,7 @@ impl Model {
                 .get(&location)
                 .or_else(|| state.before.get(&location))?;
             Some(BlockHolder {
-                life: incarnation(*node, *shard, state.boot),
+                incarnation: incarnation(*node, *shard, state.boot),
                 form,
             })
         });
@@ -257,13 +257,13 @@ fn agrees(
                         .holders(run)
                         .iter()
                         .filter(|holder| holder.held >> bit & 1 == 1)
-                        .map(|holder| found.incarnations()[holder.life])
+                        .map(|holder| found.incarnations()[holder.incarnation])
                         .collect();
                     let of_model = model.holders(RecordLocation::of(address));
                     let taken: BTreeSet<DirectoryIncarnation> = of_model
                         .iter()
                         .filter(|holder| accept.accepts(holder.form))
-                        .map(|holder| holder.life)
+                        .map(|holder| holder.incarnation)
                         .collect();
                     prop_assert_eq!(named, taken);
                 }

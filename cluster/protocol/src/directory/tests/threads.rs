@@ -22,7 +22,7 @@ fn read_until(directory: &Directory, stop: &AtomicBool, lookups: &AtomicU64) {
             assert!(
                 holders
                     .iter()
-                    .all(|holder| found.incarnations()[holder.life] == MOVING)
+                    .all(|holder| found.incarnations()[holder.incarnation] == MOVING)
             );
         }
         lookups.fetch_add(1, Ordering::Relaxed);

@@ -203,7 +203,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                 Command::PurgeConfirm(PurgeConfirm {
                     sharing,
                     generation,
-                    life: incarnation,
+                    incarnation,
                 })
             }
         ),

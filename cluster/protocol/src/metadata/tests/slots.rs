@@ -509,8 +509,8 @@ fn check(before: &View, after: &View, command: &Command, outcome: &Outcome) {
             Command::SlotClaim(claim) => {
                 assert!(was.in_sync.is_empty() && is.in_sync == [claim.member]);
             }
-            Command::NodeDown { life: down, .. } => {
-                assert!(removed.iter().all(|member| member.node == down.node));
+            Command::NodeDown { incarnation, .. } => {
+                assert!(removed.iter().all(|member| member.node == incarnation.node));
                 assert!(!is.in_sync.is_empty());
             }
             Command::MemberStart(_) | Command::ShardStart { .. } | Command::MemberLeave { .. } => {

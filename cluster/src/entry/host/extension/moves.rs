@@ -119,7 +119,7 @@ impl Moves {
 
 impl EntryShard {
     pub(super) fn is_listed(&self) -> bool {
-        self.live_members.lives.get(&self.shard) == Some(&self.me.boot)
+        self.live_members.incarnations.get(&self.shard) == Some(&self.me.boot)
     }
 
     fn wanted(&self, state: &SlotState) -> PlanAction {

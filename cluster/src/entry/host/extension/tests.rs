@@ -17,7 +17,7 @@ use super::window::{Sent, Terms, Window};
 use super::*;
 use crate::entry::EntryAck;
 use crate::entry::host::replies::Receiver;
-use crate::network::dispatch::NoPeers;
+use crate::network::transports::NoPeers;
 
 type Act = Box<dyn FnOnce() + Send>;
 
@@ -123,7 +123,7 @@ impl Fixture {
         let mut world = ExtensionContext {
             now: self.clock.now(),
             shard: 0,
-            life: incarnation(1).boot,
+            boot: incarnation(1).boot,
             entries: self.entries.entries(&mut effects),
         };
         step(&mut self.extension, &mut world)

@@ -11,7 +11,7 @@ use ultrakv_actors::{Clock, Deadline, DomainTag};
 
 use super::super::extension::ExtensionMsg;
 use super::{EntryHost, EntryLog};
-use crate::membership::worker::Failed;
+use ultrakv_actors::supervise::Failed;
 
 /// The interval between searches for slot copies and entries that are no longer needed, and between checks for a due compaction.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);

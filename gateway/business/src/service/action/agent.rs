@@ -127,7 +127,6 @@ impl Action for RunAgent {
 
 fn unknown() -> Problem {
     Problem::not_found("agent_unknown", "there is no such agent")
-        .hint("list the agents to find a valid id")
 }
 
 /// Describes an agent as JSON, in the caller's language.

@@ -9,6 +9,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use ultrakv_base::errors;
 use ultrakv_base::to_micros;
 use ultrakv_cache::EntryClass;
 use ultrakv_cluster::OnlyIf;
@@ -357,7 +358,7 @@ fn refusal(error: &AnalysisError, language: OutputLanguage) -> Problem {
             "el texto es demasiado largo".to_owned(),
             "envíe como máximo 50 000 caracteres, o las partes del texto por separado",
         ),
-        _ => (error.to_string(), error.hint()),
+        _ => (error.to_string(), errors::hint(error.code())),
     };
     Problem::bad_request(error.code(), detail).hint(hint)
 }

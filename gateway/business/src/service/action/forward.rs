@@ -141,7 +141,11 @@ pub(super) async fn forward(
         path = format!("{path}{joint}{}", query(&fields));
     }
     let fetch = Fetch {
-        domain: call.state.cluster.domain(&call.caller.service, None)?,
+        domain: call
+            .state
+            .cluster
+            .services()
+            .domain(&call.caller.service, None)?,
         target,
         method,
         path,

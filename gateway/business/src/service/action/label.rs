@@ -41,7 +41,6 @@ pub(super) async fn classify(
             let labels = Vec::from_iter(labels.keys().map(String::as_str)).join(", ");
             let detail = format!("the model did not answer with one of the labels {labels}");
             Problem::new(StatusCode::NOT_IMPLEMENTED, "label_not_recognized", detail)
-                .hint("use a model server that follows instructions or supports `response_format`")
         })
 }
 

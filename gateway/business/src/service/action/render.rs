@@ -100,5 +100,5 @@ fn refusal(error: &ExportError) -> Problem {
         ExportError::Writer { .. } => StatusCode::INTERNAL_SERVER_ERROR,
         _ => StatusCode::BAD_REQUEST,
     };
-    Problem::new(status, error.code(), error.to_string()).hint(error.hint())
+    Problem::new(status, error.code(), error.to_string())
 }

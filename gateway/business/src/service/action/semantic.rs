@@ -36,7 +36,7 @@ pub trait SentenceModel: Send + Sync + 'static {
 pub(super) fn model_name(call: &Call) -> Option<&str> {
     let own = call.state.catalogue.sentence_model.as_deref();
     own.map(SentenceModel::name)
-        .or(call.state.settings.embedding().name.as_deref())
+        .or(call.state.settings.embedding.name.as_deref())
 }
 
 /// How close two texts are in meaning, from 0 to 1.
@@ -62,7 +62,6 @@ async fn embed(call: &Call, text: &str) -> Result<Vec<Vec<f32>>, Problem> {
             "embedding_failed",
             format!("the embedding model failed: {reason}"),
         )
-        .hint("check model.embedding_folder or model.embedding_name")
     };
     let Some(model) = &call.state.catalogue.sentence_model else {
         let processor = &call.state.processor;

@@ -458,7 +458,6 @@ pub(super) fn operation<'a>(
         Some(other) => Ok((name.to_owned(), other.to_string())),
         None => Err(
             Problem::bad_request("field_missing", format!("`data.{name}` is required"))
-                .hint("add the field")
                 .param(format!("data.{name}")),
         ),
     });

@@ -133,16 +133,11 @@ pub(super) fn format(name: &str) -> Result<FileFormat, Problem> {
     if ["png", "jpg", "jpeg"].contains(&name.to_ascii_lowercase().as_str()) {
         let detail = format!("documents cannot be exported as {name}");
         return Err(
-            Problem::new(StatusCode::NOT_IMPLEMENTED, "format_not_written", detail)
-                .hint("choose pdf, docx, pptx, xlsx, html, markdown, rtf, txt, json or xml")
-                .param("format"),
+            Problem::new(StatusCode::NOT_IMPLEMENTED, "format_not_written", detail).param("format"),
         );
     }
-    FileFormat::parse(name).map_err(|error| {
-        Problem::bad_request(error.code(), error.to_string())
-            .hint(error.hint())
-            .param("format")
-    })
+    FileFormat::parse(name)
+        .map_err(|error| Problem::bad_request(error.code(), error.to_string()).param("format"))
 }
 
 #[cfg(test)]

@@ -89,7 +89,6 @@ async fn create(call: &Call, definition: Value) -> Result<Value, Problem> {
     let definition: Definition =
         serde_path_to_error::deserialize(&definition).map_err(|error| {
             Problem::bad_request("workflow_invalid", error.to_string())
-                .hint("see /docs for the fields of a workflow and its steps")
                 .param(error.path().to_string())
         })?;
     let checked = Checked::new(definition).map_err(|problems| {
@@ -99,7 +98,7 @@ async fn create(call: &Call, definition: Value) -> Result<Value, Problem> {
             .take(PROBLEMS_REPORTED_MAX)
             .map(|problem| {
                 let kind = problem.kind;
-                Fault::new(kind.code(), &*problem.detail, kind.hint()).localized(call.language)
+                Fault::new(kind.code(), &*problem.detail).localized(call.language)
             });
         let faults: Vec<Fault> = faults.collect();
         let details: Vec<&str> = faults.iter().map(|fault| fault.detail.as_str()).collect();
@@ -272,7 +271,7 @@ async fn execute(call: &Call, parameters: Parameters) -> Result<Value, Problem> 
     let given = Vec::from_iter(inputs.values().filter_map(Value::as_str)).join("\n");
     let in_spanish = language_name(&given, call.preferred_language()) == "Spanish";
     let run = Run::new(workflow.clone(), inputs.clone())
-        .map_err(|error| Fault::new(error.code(), error.to_string(), error.hint()))?;
+        .map_err(|error| Fault::new(error.code(), error.to_string()))?;
     let warnings = run.warnings(call.language);
     forecast::check(workflow.clone(), Some(inputs.clone()), &call.state).await?;
     let order = Order {
@@ -354,7 +353,8 @@ fn warnings(run: &Run, language: OutputLanguage) -> Vec<String> {
 /// Returns the counts, times, error and output of each step of a workflow run as JSON.
 fn steps(run: &Run, language: OutputLanguage) -> Value {
     let localized = |reason: &String| {
-        Fault::new("step_failed", reason, "")
+        Fault::new("step_failed", reason)
+            .hint("")
             .localized(language)
             .detail
     };

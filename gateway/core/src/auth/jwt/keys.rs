@@ -42,18 +42,6 @@ impl KeysError {
             Self::Meaning(_) => "jwt_scopes_invalid",
         }
     }
-
-    /// A suggested fix for the operator.
-    #[must_use]
-    pub const fn hint(&self) -> &'static str {
-        match self {
-            Self::Unreadable { .. } | Self::NoKey(_) => {
-                "set it to the issuer's jwks_uri, or to a file with a JWK set or a PEM public key"
-            }
-            Self::Plain => "use an https:// URL",
-            Self::Meaning(_) => "use a mapping such as `editors=bul:write ops=admin:write`",
-        }
-    }
 }
 
 /// One public key of a JWT issuer.

@@ -158,7 +158,7 @@ impl Rig {
             .map(|file| Tokens::parse(file, &services).expect("well formed"));
         let counting = Arc::new(FixedQuota(Mutex::default(), plan.requests_max));
         let stack = Stack {
-            door: ListenerKind::Http,
+            listener: ListenerKind::Http,
             rates: RateGate::new(
                 ListenerKind::Http,
                 &ultrakv_config::Settings::default(),

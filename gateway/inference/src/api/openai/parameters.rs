@@ -95,7 +95,7 @@ impl Route {
         cache: CacheControl,
     ) -> ProcessRequest {
         ProcessRequest {
-            door: if self == Self::Chat {
+            api: if self == Self::Chat {
                 InferenceApi::Chat
             } else {
                 InferenceApi::Completion
@@ -402,7 +402,6 @@ fn unsupported_value(name: &str, only: &str) -> Problem {
         "unsupported_parameter",
         format!("`{name}` is not supported at this value; accepted: {only}"),
     )
-    .hint("omit the parameter; unsupported values are rejected rather than ignored")
     .param(name)
 }
 

@@ -118,10 +118,10 @@ impl ClientHead {
         let headers = request.headers();
         let query = request.uri().query().unwrap_or_default();
         if query.len() > QUERY_BYTES_MAX {
-            return Err(
-                Problem::bad_request("query_invalid", "the query is longer than 8 KiB")
-                    .hint("see /openapi.json for the parameters of this route"),
-            );
+            return Err(Problem::bad_request(
+                "query_invalid",
+                "the query is longer than 8 KiB",
+            ));
         }
         let name = |pair| {
             str::split(pair, '=')
@@ -380,8 +380,7 @@ fn read_body(body: Bytes, raw: &mut RawRequest) -> Result<Option<String>, Proble
     let text = body.slice_ref(body.trim_prefix("\u{feff}".as_bytes()));
     raw.body = Object::parse(text).or_else(|error| {
         parse_json::<IgnoredAny>(&body)?;
-        Err(Problem::bad_request("field_invalid", error.to_string())
-            .hint("see /openapi.json for the fields of this route"))
+        Err(Problem::bad_request("field_invalid", error.to_string()))
     })?;
     let read = ["model", "stream", "cache_salt"]
         .into_iter()

@@ -136,7 +136,6 @@ impl Ids {
                     "response_not_found",
                     "no model server has this response for this caller",
                 )
-                .hint("send the whole conversation as `input`")
             })
     }
 }

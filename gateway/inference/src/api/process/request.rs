@@ -154,7 +154,7 @@ pub(crate) fn parse_fields(
         stop: fields.stop(STOP_COUNT_MAX, STOP_CHARS_MAX)?,
     };
     let request = ProcessRequest {
-        door: InferenceApi::Process,
+        api: InferenceApi::Process,
         prompt: Prompt::Text(text),
         sampling,
         session_id: fields.label("session_id", SESSION_CHARS_MAX)?,

@@ -31,10 +31,10 @@ impl Servers {
         self.refresh(&cluster).await;
         let servers = Arc::clone(self);
         let routing = Arc::clone(&self.routing);
-        let boot = xxh3_64(cluster.boot_id().to_string().as_bytes());
+        let boot = xxh3_64(cluster.admin().boot_id().to_string().as_bytes());
         let handler: Arc<RouterHandler> =
             Arc::new(move |request| Arc::clone(&routing).serve(boot, request).boxed());
-        cluster.serve_router(Arc::downgrade(&handler));
+        cluster.peers().serve_router(Arc::downgrade(&handler));
         tokio::spawn(stop.run_until_cancelled_owned(async move {
             let _served = handler;
             let refresh = async {
@@ -91,7 +91,7 @@ impl Servers {
         }
         self.fleet.update_target_circuits();
         let servers = self.fleet.servers.load_full();
-        let has_lookups = !cluster.model_lookups().is_empty();
+        let has_lookups = !cluster.admin().model_lookups().is_empty();
         // A server that stopped has lost its cache.
         let running = servers.iter().filter(|it| it.listing().is_current);
         let cache_tokens: BTreeMap<u64, Option<u64>> = running
@@ -142,10 +142,11 @@ impl Servers {
                 .find(|it| it.name == name || it.id == name)
                 .cloned()
         };
-        let server = find(name).or_else(|| self.fleet.named(name)).ok_or_else(|| {
-            Problem::bad_request("model_server_invalid", "no model server can have this name")
-                .hint("use TARGET@IP:PORT, with a target of model.servers whose url or networks include that address")
-        })?;
+        let server = find(name)
+            .or_else(|| self.fleet.named(name))
+            .ok_or_else(|| {
+                Problem::bad_request("model_server_invalid", "no model server can have this name")
+            })?;
         let change = |overrides: &mut Overrides| {
             let before = overrides
                 .remove(&server.id)
@@ -169,8 +170,7 @@ impl Servers {
             Err(Problem::bad_request(
                 "model_servers_full",
                 "256 model servers are added or draining",
-            )
-            .hint("remove one, or put the servers behind one host name"))
+            ))
         };
         self.change(cluster, change, deadline).await?;
         self.fleet.list_models().await;
@@ -192,8 +192,7 @@ impl Servers {
             _ => Err(Problem::not_found(
                 "model_server_not_added",
                 "no model server was added under this name",
-            )
-            .hint("a server from the settings or from DNS can only be drained")),
+            )),
         };
         self.change(cluster, change, deadline).await
     }
@@ -205,7 +204,7 @@ impl Servers {
         deadline: Deadline,
     ) -> Result<(), Problem> {
         let domain = domain(cluster)?;
-        let entries = cluster.entries(EntryAck::DiskIfWorking);
+        let entries = cluster.entries().with_ack(EntryAck::DiskIfWorking);
         // Ends with the deadline at the latest.
         loop {
             let (only_if, mut overrides) = read(cluster, deadline).await?;
@@ -231,6 +230,7 @@ impl Servers {
 
 pub(super) fn domain(cluster: &ClusterHandle) -> Result<Domain, EntryError> {
     Ok(cluster
+        .services()
         .own_domain("ultrakv model servers")
         .ok_or(RequestError::Stopped)?)
 }
@@ -241,7 +241,8 @@ async fn read(
     deadline: Deadline,
 ) -> Result<(OnlyIf, Overrides), EntryError> {
     let found = cluster
-        .entry_get(&domain(cluster)?, OVERRIDES_KEY, deadline)
+        .entries()
+        .get(&domain(cluster)?, OVERRIDES_KEY, deadline)
         .await?;
     Ok(found.map_or((OnlyIf::Absent, Overrides::new()), |found| {
         (

@@ -115,11 +115,11 @@ impl Routing {
         loop {
             let request = encode(&cursor, &next_text);
             let deadline = cluster.clock().deadline(RESPONSE_TIMEOUT);
-            let response = cluster.call_router(peer, request, deadline).await;
+            let response = cluster.peers().call_router(peer, request, deadline).await;
             let update = response.and_then(|it| decode::<Update, (usize, Vec<u64>)>(&it));
             let Some((update, texts)) = update else {
                 self.with(|router, _| router.peers.remove(&id));
-                if !cluster.peers().contains(&peer) {
+                if !cluster.peers().others().contains(&peer) {
                     return;
                 }
                 tokio::time::sleep(POLL_TIMEOUT).await;
@@ -156,7 +156,7 @@ impl Routing {
         loop {
             while tasks.try_join_next().is_some() {}
             followed.retain(|_, task| !task.is_finished());
-            for peer in cluster.peers() {
+            for peer in cluster.peers().others() {
                 followed.entry(peer).or_insert_with(|| {
                     tasks.spawn(Arc::clone(self).follow(
                         cluster.clone(),

@@ -53,12 +53,12 @@ impl Epoch {
     ) -> Result<(), EntryError> {
         let domain = domain(cluster)?;
         let before = *self.0.lock();
-        let stored = cluster.entry_get(&domain, EPOCH_KEY, deadline).await?;
+        let stored = cluster.entries().get(&domain, EPOCH_KEY, deadline).await?;
         let stored = stored
             .and_then(|it| decode(&it.value))
             .filter(|_| !before.1);
         if stored.is_none() {
-            let entries = cluster.entries(EntryAck::DiskIfWorking);
+            let entries = cluster.entries().with_ack(EntryAck::DiskIfWorking);
             let value = encode(before.0);
             entries
                 .put(

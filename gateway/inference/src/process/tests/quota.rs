@@ -29,7 +29,13 @@ impl Rig {
     /// Charges more tokens to the quota, and returns how many it has been charged.
     async fn charge(&self, tokens: u32) -> u32 {
         let (client, rate) = buckets(&caller_with_quota(), Measure::Tokens)[0];
-        QUOTA - self.cluster.count_used(&client, rate, tokens).await.left
+        QUOTA
+            - self
+                .cluster
+                .rates()
+                .charge(&client, rate, tokens)
+                .await
+                .left
     }
 
     async fn charged(&self) -> u32 {

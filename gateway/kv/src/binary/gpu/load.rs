@@ -81,7 +81,7 @@ impl GpuRegion {
         read.window_bytes = self.bytes_of(window_length);
         let mut running = VecDeque::new();
         let uploaded = load
-            .upload_all(cluster.blocks().read(read).await?, &targets, &mut running)
+            .upload_all(cluster.blocks().read(read), &targets, &mut running)
             .await;
         // The response lets the client reuse all pages.
         join_all(running).await;
@@ -151,7 +151,11 @@ impl Load {
                 .extend(outcomes.filter_map(|(target, is_filled)| (!is_filled).then_some(*target)));
         }
         let filled = targets.len() - unfilled.len();
-        self.state.cluster.blocks().count_reads(filled, filled);
+        self.state
+            .cluster
+            .blocks()
+            .traffic()
+            .count_reads(filled, filled);
         Ok(unfilled)
     }
 

@@ -180,12 +180,9 @@ fn check_collection(data: &Data) -> Outcome<()> {
         "a hash, list, set or sorted set is limited to {} MiB and about 600 000 elements",
         ENCODED_BYTES_MAX >> 20
     );
-    Err(failed(
-        Problem::new(
-            StatusCode::PAYLOAD_TOO_LARGE,
-            "collection_too_large",
-            detail,
-        )
-        .hint("trim it, or spread it over several keys"),
-    ))
+    Err(failed(Problem::new(
+        StatusCode::PAYLOAD_TOO_LARGE,
+        "collection_too_large",
+        detail,
+    )))
 }

@@ -1,0 +1,42 @@
+//! Asks the leader where it reaches the members whose names may be out of date.
+//!
+//! DNS caches keep a restarted container's old address for half a minute. One such member is found by its own dial, but two of them
+//! cannot dial each other. The leader has a connection to both. A dial verifies its peer's id, so a wrong address only costs time.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use ultrakv_cluster_transport::peer::{Caller as _, PeerMessage};
+use ultrakv_wire::NodeId;
+use ultrakv_wire::frame::Kind;
+
+use crate::local::LocalNode;
+use crate::network::addresses::Whereabouts;
+
+/// The header of requests and responses, with the version of their payload. A node of 0.3.0 refuses it as a malformed loan request.
+pub(crate) const HEADER: &[u8] = b"\xa8where-v1";
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the addresses at which the leader is connected to these members; none if it does not respond.
+pub(crate) async fn ask_leader(local: &LocalNode, nodes: Vec<NodeId>) -> Option<Whereabouts> {
+    let leader = local.consensus.leader().filter(|it| *it != local.me)?;
+    let request = PeerMessage {
+        kind: Kind::Rate,
+        header: Bytes::from_static(HEADER),
+        payload: rmp_serde::to_vec(&nodes).ok()?.into(),
+    };
+    let transports = local.transports.as_ref()?;
+    let response = transports.call(leader, request, local.clock.deadline(TIMEOUT));
+    let found: Vec<(NodeId, String)> = rmp_serde::from_slice(&response.await.ok()?.payload).ok()?;
+    let parse = |(node, address): (NodeId, String)| Some((node, address.parse().ok()?));
+    found.into_iter().map(parse).collect()
+}
+
+/// Returns the payload of the response to a request's payload; `None` if that is malformed.
+pub(crate) fn respond(local: &LocalNode, request: &[u8]) -> Option<Bytes> {
+    let quic = &local.transports.as_ref()?.quic;
+    let nodes: Vec<NodeId> = rmp_serde::from_slice(request).ok()?;
+    let locate = |node| Some((node, quic.connected_address(node)?.to_string()));
+    let found = Vec::from_iter(nodes.into_iter().filter_map(locate));
+    rmp_serde::to_vec(&found).ok().map(Bytes::from)
+}
