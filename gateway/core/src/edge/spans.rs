@@ -1,18 +1,18 @@
 //! Exports the spans of sampled traces to an OpenTelemetry collector.
-//!
-//! # Source
-//! OpenTelemetry Protocol 1, "OTLP/HTTP" with "JSON Protobuf Encoding".
 
 mod export;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwapOption;
 use axum::http::StatusCode;
+use opentelemetry::trace::{SpanContext, SpanKind, Status, TraceFlags, TraceState};
+use opentelemetry::{InstrumentationScope, KeyValue};
+use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 use ultrakv_actors::clock::Clock;
 use ultrakv_cluster::trace::{self, Origin};
@@ -38,26 +38,24 @@ struct Exporter {
     clock: Clock,
 }
 
+impl Exporter {
+    fn now(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_micros(self.clock.unix_us())
+    }
+}
+
 /// Sends this process's spans to a collector from now on.
 pub fn export_to(collector: &Target, node_name: &str, clock: &Clock) {
     let (spans, waiting) = mpsc::channel(WAITING_MAX);
+    if let Err(error) = export::start(collector, clock, node_name, waiting) {
+        tracing::error!(code = "spans_dropped", %error, "no spans are sent; check the environment's OTEL_ variables");
+        return;
+    }
     let exporter = Exporter {
         spans,
         clock: clock.clone(),
     };
     EXPORTER.store(Some(Arc::new(exporter)));
-    let resource = [
-        ("service.name", "ultrakv"),
-        ("service.instance.id", node_name),
-    ];
-    let resource = resource.map(|(name, value)| attribute(name, value.into()));
-    let resource = json!({"attributes": resource});
-    tokio::spawn(export::run(
-        collector.clone(),
-        clock.clone(),
-        resource,
-        waiting,
-    ));
 }
 
 /// Waits a limited time until the spans that have ended are sent.
@@ -89,10 +87,11 @@ pub async fn in_child<F: Future>(name: &str, work: F) -> F::Output {
     trace::within(origin, work).await
 }
 
-fn attribute(name: &str, value: Value) -> Value {
+fn attribute((name, value): (String, Value)) -> KeyValue {
     match value {
-        Value::Number(number) => json!({"key": name, "value": {"intValue": number.to_string()}}),
-        text => json!({"key": name, "value": {"stringValue": text}}),
+        Value::Number(number) => KeyValue::new(name, number.as_i64().unwrap_or(i64::MAX)),
+        Value::String(text) => KeyValue::new(name, text),
+        other => KeyValue::new(name, other.to_string()),
     }
 }
 
@@ -113,7 +112,7 @@ struct Fields {
     ids: (u128, u64, u64),
     name: String,
     is_server: bool,
-    began_us: u64,
+    began: SystemTime,
     attributes: BTreeMap<String, Value>,
     is_error: bool,
 }
@@ -128,7 +127,7 @@ impl Span {
     ) -> Option<Self> {
         let exporter = EXPORTER.load_full()?;
         Some(Self(Box::new(Fields {
-            began_us: exporter.clock.unix_us(),
+            began: exporter.now(),
             exporter,
             ids: (trace, parent, id),
             name,
@@ -227,15 +226,37 @@ impl RequestSpan {
 
 impl Drop for Span {
     fn drop(&mut self) {
-        let attributes = std::mem::take(&mut self.0.attributes).into_iter();
-        let attributes = Vec::from_iter(attributes.map(|(name, value)| attribute(&name, value)));
-        let fields = &self.0;
-        let (trace, parent, id) = self.0.ids;
-        let span = json!({
-            "traceId": format!("{trace:032x}"), "parentSpanId": format!("{parent:016x}"), "spanId": format!("{id:016x}"),
-            "name": fields.name, "kind": if fields.is_server { 2 } else { 1 }, "attributes": attributes,
-            "startTimeUnixNano": format!("{}000", fields.began_us), "endTimeUnixNano": format!("{}000", fields.exporter.clock.unix_us()),
-            "status": {"code": if fields.is_error { 2 } else { 0 }},
+        let fields = &mut self.0;
+        let attributes = std::mem::take(&mut fields.attributes).into_iter();
+        let (trace, parent, id) = fields.ids;
+        let span = Box::new(SpanData {
+            span_context: SpanContext::new(
+                trace.into(),
+                id.into(),
+                TraceFlags::SAMPLED,
+                false,
+                TraceState::NONE,
+            ),
+            parent_span_id: parent.into(),
+            parent_span_is_remote: fields.is_server,
+            span_kind: if fields.is_server {
+                SpanKind::Server
+            } else {
+                SpanKind::Internal
+            },
+            name: std::mem::take(&mut fields.name).into(),
+            start_time: fields.began,
+            end_time: fields.exporter.now(),
+            attributes: attributes.map(attribute).collect(),
+            dropped_attributes_count: 0,
+            events: SpanEvents::default(),
+            links: SpanLinks::default(),
+            status: if fields.is_error {
+                Status::error("")
+            } else {
+                Status::Unset
+            },
+            instrumentation_scope: InstrumentationScope::builder("ultrakv").build(),
         });
         if fields.exporter.spans.try_send(Queued::Span(span)).is_err() {
             export::count_dropped(1);

@@ -1,9 +1,9 @@
-//! Circuit breaker: after repeated failures, calls to a server are refused for a while, and then one probe is sent.
+//! Circuit breaker: after repeated failures, a server gets only trial calls, at growing intervals, until one succeeds.
 //!
 //! It is a pure state machine; the caller supplies outcomes and the time.
 //!
 //! ```text
-//!            FAILURES_MAX in a row            the pause is over
+//!            too many failures                the pause is over
 //!  closed ────────────────────────► open ────────────────────────► probing ── success ──► closed
 //!                                     ▲                                │
 //!                                     └── a pause twice as long ◄── failure
@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use ultrakv_actors::clock::Now;
 
-/// Consecutive failures after which the circuit opens. With fewer, a restart that a retry would have covered would open it.
-const FAILURES_MAX: u32 = 5;
+/// The share of recent calls that may fail.
+const FAILURE_RATE_MAX: f64 = 0.3;
 /// How long the circuit stays open the first time: about the time that a process takes to restart.
 const PAUSE_MS_MIN: u64 = 1_000;
 /// The longest time that the circuit stays open, which bounds how late a server's recovery is noticed.
@@ -34,7 +34,7 @@ pub enum Circuit {
     Closed,
     /// The circuit breaker refuses calls without sending them.
     Open,
-    /// One probe call is testing the server; other calls are refused.
+    /// A trial call is testing the server; other calls are refused until the next is due.
     Probing,
 }
 
@@ -50,83 +50,122 @@ impl Circuit {
     }
 }
 
-/// The circuit breaker of one external server.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Breaker {
+/// When a circuit opens.
+#[derive(Debug, Clone, Copy)]
+pub struct BreakerRules {
+    /// The failures in a row that open it.
+    pub failures_max: u32,
+    /// The weight of the latest outcome in the failure rate, which opens it too. With 0, only failures in a row count.
+    pub latest_weight: f64,
+}
+
+/// The rules for an outbound target. With fewer failures, a restart that a retry would have covered would open its circuit.
+const TARGET_RULES: BreakerRules = BreakerRules {
+    failures_max: 5,
+    latest_weight: 0.0,
+};
+
+/// The circuit breaker of one server. The default one is for an outbound target.
+#[derive(Debug, Clone)]
+pub struct Breaker {
+    rules: BreakerRules,
     circuit: Circuit,
-    /// Failures since the last success, while the circuit is closed.
+    /// Failures since the last success.
     failures: u32,
-    /// When the next probe may be sent, while the circuit is open.
+    failure_rate: f64,
+    /// When the next trial may be sent, unless the circuit is closed.
     until: Now,
-    /// How long the circuit was last opened for, in milliseconds; 0 after a success.
+    /// The time between trials; zero if the server has been healthy for a while.
     pause_ms: u64,
 }
 
+impl Default for Breaker {
+    fn default() -> Self {
+        Self::new(TARGET_RULES)
+    }
+}
+
 impl Breaker {
-    pub(super) const fn new() -> Self {
+    /// A breaker whose circuit is closed.
+    #[must_use]
+    pub const fn new(rules: BreakerRules) -> Self {
         Self {
+            rules,
             circuit: Circuit::Closed,
             failures: 0,
+            failure_rate: 0.0,
             until: Now(0),
             pause_ms: 0,
         }
     }
 
-    pub(super) const fn circuit(&self) -> Circuit {
+    /// The state of the circuit.
+    #[must_use]
+    pub const fn circuit(&self) -> Circuit {
         self.circuit
     }
 
-    /// Whether a call would be let through now.
-    pub(super) fn would_admit(&self, now: Now) -> bool {
-        match self.circuit {
-            Circuit::Closed => true,
-            Circuit::Open => self.until <= now,
-            Circuit::Probing => false,
-        }
-    }
-
     /// The time until a call may be sent; zero if one may be sent now.
-    pub(super) fn pause(&self, now: Now) -> Duration {
+    pub(super) const fn pause(&self, now: Now) -> Duration {
         match self.circuit {
             Circuit::Closed => Duration::ZERO,
-            Circuit::Open => Duration::from_millis(self.until.0.saturating_sub(now.0)),
-            // The probe's remaining time is unknown.
-            Circuit::Probing => Duration::from_millis(PAUSE_MS_MIN),
+            Circuit::Open | Circuit::Probing => {
+                Duration::from_millis(self.until.0.saturating_sub(now.0))
+            }
         }
     }
 
-    /// Admits a call, or returns the time until one may be admitted. The outcome of an admitted call must be reported.
-    pub(super) fn admit(&mut self, now: Now) -> Result<(), Duration> {
-        if !self.would_admit(now) {
-            return Err(self.pause(now));
+    /// Admits a call, which is a trial unless the circuit is closed.
+    ///
+    /// # Errors
+    /// The time until one may be admitted.
+    pub fn admit(&mut self, now: Now) -> Result<(), Duration> {
+        let pause = self.pause(now);
+        if !pause.is_zero() {
+            return Err(pause);
         }
-        if self.circuit == Circuit::Open {
+        if self.circuit != Circuit::Closed {
             self.circuit = Circuit::Probing;
+            self.lengthen_pause(now);
         }
         Ok(())
     }
 
     /// Records a success of any call, which closes the circuit.
-    pub(super) const fn succeeded(&mut self) {
-        *self = Self::new();
+    pub fn succeeded(&mut self) {
+        self.circuit = Circuit::Closed;
+        self.failures = 0;
+        self.failure_rate *= 1.0 - self.rules.latest_weight;
+        if self.failure_rate <= self.rules.latest_weight / 2.0 {
+            self.pause_ms = 0;
+        }
     }
 
-    /// Records a failed call in the circuit breaker.
-    pub(super) fn failed(&mut self, now: Now) {
+    /// Records a failed call, and returns whether that opened a closed circuit.
+    pub fn failed(&mut self, now: Now) -> bool {
+        self.failures = self.failures.saturating_add(1);
+        self.failure_rate += self.rules.latest_weight * (1.0 - self.failure_rate);
+        let is_bad =
+            self.failures >= self.rules.failures_max || self.failure_rate > FAILURE_RATE_MAX;
         match self.circuit {
-            // The call started before the circuit opened, so it adds no information.
-            Circuit::Open => return,
-            Circuit::Closed => {
-                self.failures += 1;
-                if self.failures < FAILURES_MAX {
-                    return;
-                }
+            Circuit::Closed if is_bad => {
+                self.circuit = Circuit::Open;
+                self.lengthen_pause(now);
+                return true;
             }
-            Circuit::Probing => {}
+            Circuit::Probing => {
+                self.circuit = Circuit::Open;
+                self.until = now.add_ms(self.pause_ms);
+            }
+            // A call that started before the circuit opened adds no information.
+            Circuit::Closed | Circuit::Open => {}
         }
+        false
+    }
+
+    fn lengthen_pause(&mut self, now: Now) {
         self.pause_ms = (self.pause_ms * 2).clamp(PAUSE_MS_MIN, PAUSE_MS_MAX);
-        self.circuit = Circuit::Open;
-        self.until = Now(now.0.saturating_add(self.pause_ms));
+        self.until = now.add_ms(self.pause_ms);
     }
 
     /// Opens the circuit for the shortest pause.
@@ -135,11 +174,12 @@ impl Breaker {
         self.until = now.add_ms(PAUSE_MS_MIN);
     }
 
-    /// Records that a call was abandoned without an outcome. If it was the probe, the next call becomes the probe.
+    /// Records that a call was abandoned without an outcome. If it was the trial, the next call takes its place.
     pub(super) fn abandoned(&mut self, now: Now) {
         if self.circuit == Circuit::Probing {
             self.circuit = Circuit::Open;
             self.until = now;
+            self.pause_ms /= 2;
         }
     }
 }
@@ -156,13 +196,12 @@ impl Breakers {
         }
         if self.0.len() >= BREAKERS_MAX {
             // Drop the breakers without recent failures, which equal new ones.
-            self.0
-                .retain(|_, breaker| *breaker.lock() != Breaker::new());
+            self.0.retain(|_, breaker| breaker.lock().failures > 0);
         }
         if self.0.len() >= BREAKERS_MAX {
             self.0.pop_first();
         }
-        let new = Arc::new(Mutex::new(Breaker::new()));
+        let new = Arc::new(Mutex::new(Breaker::default()));
         self.0.insert(name.to_owned(), Arc::clone(&new));
         new
     }
@@ -173,8 +212,8 @@ mod tests {
     use super::*;
 
     fn opened(now: Now) -> Breaker {
-        let mut breaker = Breaker::new();
-        for _ in 0..FAILURES_MAX {
+        let mut breaker = Breaker::default();
+        for _ in 0..TARGET_RULES.failures_max {
             assert_eq!(breaker.admit(now), Ok(()));
             breaker.failed(now);
         }
@@ -183,9 +222,9 @@ mod tests {
 
     #[test]
     fn circuit_opens_only_after_consecutive_failures() {
-        let mut breaker = Breaker::new();
+        let mut breaker = Breaker::default();
         for _ in 0..3 {
-            for _ in 1..FAILURES_MAX {
+            for _ in 1..TARGET_RULES.failures_max {
                 breaker.failed(Now(0));
             }
             breaker.succeeded();
@@ -223,6 +262,34 @@ mod tests {
             pauses,
             [1_000, 2_000, 4_000, 8_000, 16_000, 30_000, 30_000, 30_000]
         );
+    }
+
+    const BY_RATE: BreakerRules = BreakerRules {
+        failures_max: 3,
+        latest_weight: 0.1,
+    };
+
+    #[test]
+    fn trials_without_an_outcome_become_ever_fewer() {
+        let mut breaker = Breaker::new(BY_RATE);
+        assert_eq!(
+            [0; 4].map(|now| breaker.failed(Now(now))),
+            [false, false, true, false]
+        );
+        let trials = (0..100).filter(|second| breaker.admit(Now(second * 1_000)).is_ok());
+        assert_eq!(Vec::from_iter(trials), [1, 3, 7, 15, 31, 61, 91]);
+    }
+
+    #[test]
+    fn frequent_failures_open_the_circuit_and_rare_ones_do_not() {
+        for (every, opens) in [(2, true), (10, false)] {
+            let mut breaker = Breaker::new(BY_RATE);
+            let mut rounds = (0..100).map(|_| {
+                (1..every).for_each(|_| breaker.succeeded());
+                breaker.failed(Now(0))
+            });
+            assert_eq!(rounds.any(|has_opened| has_opened), opens);
+        }
     }
 
     #[test]

@@ -34,7 +34,6 @@ pub struct Call {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Policy {
     pub(super) is_patient: bool,
-    pub(super) is_judged_by_caller: bool,
     pub(super) is_relayed: bool,
 }
 
@@ -112,20 +111,11 @@ impl Call {
         self
     }
 
-    /// Marks a call that may fail because of its content. Only a failed connection then counts for the circuit breaker, and the caller
-    /// reports other outcomes with [`Target::judge`]. Such a call needs a closed circuit.
-    #[must_use]
-    pub const fn judged_by_caller(mut self) -> Self {
-        self.policy.is_judged_by_caller = true;
-        self
-    }
-
     /// Marks a call whose caller limits its time, its size and the number of such calls, and decides whether the server is healthy.
     /// Of the target's limits, only the timeout for connecting applies.
     #[must_use]
     pub const fn relayed(mut self) -> Self {
         self.policy.is_relayed = true;
-        self.policy.is_judged_by_caller = true;
         self
     }
 }

@@ -32,7 +32,7 @@ use ultrakv_actors::clock::Clock;
 use ultrakv_config::OutboundSettings;
 use url::Url;
 
-pub use breaker::Circuit;
+pub use breaker::{Breaker, BreakerRules, Circuit};
 pub use call::{Call, Reply};
 pub use error::{OutboundError, TargetError};
 pub use headers::{end_to_end, is_hop, sanitize_headers};

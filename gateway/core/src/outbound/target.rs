@@ -151,7 +151,7 @@ impl Target {
             is_system: settings.system,
             permits: Arc::new(Semaphore::new(to_usize(settings.calls_max))),
             relayed: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
-            breaker: Mutex::new(Breaker::new()),
+            breaker: Mutex::new(Breaker::default()),
             breakers_apart: Mutex::default(),
             calls: AtomicU64::new(0),
             responses: OnceLock::new(),
@@ -189,7 +189,7 @@ impl Target {
             .at(address, &self.inner.networks, self.inner.timeout)?;
         Some(Self {
             inner: Arc::clone(&self.inner),
-            apart: Some(Arc::new(Mutex::new(Breaker::new()))),
+            apart: Some(Arc::new(Mutex::new(Breaker::default()))),
             endpoint: Arc::new(endpoint),
         })
     }
@@ -278,31 +278,13 @@ impl Target {
     #[must_use]
     pub fn is_available(&self) -> bool {
         let now = self.inner.clock.now();
-        self.breaker().lock().would_admit(now)
-    }
-
-    /// The state of the target's circuit breaker.
-    #[must_use]
-    pub fn circuit(&self) -> Circuit {
-        self.breaker().lock().circuit()
+        self.breaker().lock().pause(now).is_zero()
     }
 
     /// The longest wait for a response or for the next piece of its body.
     #[must_use]
     pub fn timeout(&self) -> Duration {
         self.inner.timeout
-    }
-
-    /// Reports to the circuit breaker whether the server is healthy; see [`Call::judged_by_caller`](super::Call::judged_by_caller).
-    pub fn judge(&self, is_healthy: bool) {
-        let now = self.inner.clock.now();
-        self.change(|breaker| {
-            if is_healthy {
-                breaker.succeeded()
-            } else {
-                breaker.failed(now)
-            }
-        });
     }
 
     /// Opens or closes the circuit, for a caller that judges the server by [relayed](super::Call::relayed) calls.
@@ -360,12 +342,15 @@ impl Target {
         *inner.last_error.lock() = Some(code);
         calls_counter(&inner.name, code).increment(1);
         if is_counted {
-            self.judge(false);
+            let now = inner.clock.now();
+            self.change(|breaker| {
+                breaker.failed(now);
+            });
         }
     }
 
     fn abandoned(&self, policy: Policy) {
-        if !policy.is_judged_by_caller {
+        if !policy.is_relayed {
             let now = self.inner.clock.now();
             self.change(|breaker| breaker.abandoned(now));
         }

@@ -1,24 +1,34 @@
-//! Sends finished spans to an OpenTelemetry collector in batches.
+//! Sends finished spans to an OpenTelemetry collector in batches, and counts those that are lost.
 //!
-//! # Source
-//! OpenTelemetry Protocol 1, "OTLP/HTTP": "Retryable Response Codes", "OTLP/HTTP Throttling" and "Partial Success".
+//! The library encodes and retries. It sends through an outbound target, so that the target's networks and token apply.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::Duration;
 
-use axum::http::{Method, StatusCode, header};
-use serde_json::{Value, json};
+use axum::http::{Method, Request, Response, StatusCode, header};
+use bytes::Bytes;
+use opentelemetry::KeyValue;
+use opentelemetry_http::{HttpClient, HttpError};
+use opentelemetry_otlp::{
+    ExporterBuildError, Protocol, RetryPolicy, SpanExporter, WithExportConfig as _,
+    WithHttpConfig as _,
+};
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::trace::{SpanData, SpanExporter as _};
+use parking_lot::Mutex;
+use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 use ultrakv_actors::clock::Clock;
 use ultrakv_base::to_u64;
 
-use crate::outbound::{Call, Reply, Target};
+use crate::outbound::{Call, Target};
 
 const PATH: &str = "/v1/traces";
 const BATCH_MAX: usize = 512;
 /// The pause after a batch that was not full.
 const INTERVAL: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The backoff doubles from the first to the longest. Half of it is random.
+/// The backoff doubles from the first to the longest.
 const BACKOFF_FIRST: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// How long a batch is tried. Later spans wait in their queue meanwhile.
@@ -28,25 +38,99 @@ const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
 /// An item of the exporter's queue.
 pub(super) enum Queued {
-    Span(Value),
+    Span(Box<SpanData>),
     /// A request to be notified when the earlier spans are sent.
     Flush(oneshot::Sender<()>),
 }
 
-/// Spans that the collector did not take.
-struct Loss {
-    spans: usize,
-    /// The status of the collector's response, if there was one.
-    status: Option<StatusCode>,
+/// The library's way to the collector.
+#[derive(Debug)]
+struct Collector {
+    target: Target,
+    clock: Clock,
+    last: Mutex<LastResponse>,
 }
 
-pub(super) async fn run(
-    collector: Target,
-    clock: Clock,
-    resource: Value,
+/// What the library does not report of the collector's last response.
+#[derive(Clone, Copy, Debug, Default)]
+struct LastResponse {
+    status: Option<StatusCode>,
+    /// The spans that the collector has left out of an accepted batch.
+    rejected: usize,
+}
+
+#[async_trait::async_trait]
+impl HttpClient for Collector {
+    async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+        let (head, body) = request.into_parts();
+        let mut call = Call::new(Method::POST, PATH, self.clock.deadline(TIMEOUT)).body(body);
+        // Other headers come from the environment, and may be the credentials for another collector.
+        for name in [header::CONTENT_TYPE, header::CONTENT_ENCODING] {
+            if let Some(value) = head.headers.get(&name) {
+                call = call.header(name, value.clone());
+            }
+        }
+        *self.last.lock() = LastResponse::default();
+        let mut reply = self.target.call_once(&call).await?;
+        let mut response = Response::new(Bytes::new());
+        *response.status_mut() = reply.status;
+        *response.headers_mut() = std::mem::take(&mut reply.headers);
+        // A batch that was accepted must not be sent again, even if the rest of the response is lost.
+        *response.body_mut() = reply.whole().await.unwrap_or_default();
+        *self.last.lock() = LastResponse {
+            status: Some(response.status()),
+            rejected: rejected_spans(response.body()).unwrap_or(0),
+        };
+        Ok(response)
+    }
+}
+
+fn rejected_spans(body: &[u8]) -> Option<usize> {
+    let body: Value = serde_json::from_slice(body).ok()?;
+    match body.pointer("/partialSuccess/rejectedSpans")? {
+        Value::String(digits) => digits.parse().ok(),
+        number => number.as_u64()?.try_into().ok(),
+    }
+}
+
+/// Starts the task that sends the waiting spans.
+pub(super) fn start(
+    target: &Target,
+    clock: &Clock,
+    node_name: &str,
+    waiting: mpsc::Receiver<Queued>,
+) -> Result<(), ExporterBuildError> {
+    let collector = Arc::new(Collector {
+        target: target.without_suffix(PATH),
+        clock: clock.clone(),
+        last: Mutex::default(),
+    });
+    let retries = RetryPolicy::recommended()
+        .with_max_retries(usize::MAX)
+        .with_initial_delay(BACKOFF_FIRST)
+        .with_max_delay(BACKOFF_MAX);
+    let mut exporter = SpanExporter::builder()
+        .with_http()
+        .with_shared_http_client(Arc::<Collector>::clone(&collector))
+        .with_endpoint(target.url())
+        .with_protocol(Protocol::HttpJson)
+        .with_timeout(RETRY_TIME)
+        .with_retry_policy(retries)
+        .build()?;
+    let resource = Resource::builder_empty()
+        .with_service_name("ultrakv")
+        .with_attribute(KeyValue::new("service.instance.id", node_name.to_owned()));
+    exporter.set_resource(&resource.build());
+    tokio::spawn(run(exporter, collector, waiting));
+    Ok(())
+}
+
+async fn run(
+    exporter: SpanExporter,
+    collector: Arc<Collector>,
     mut waiting: mpsc::Receiver<Queued>,
 ) {
-    let collector = collector.without_suffix(PATH);
+    let clock = &collector.clock;
     let mut batch = Vec::new();
     let mut next_warning = clock.deadline(Duration::ZERO);
     while let count @ 1.. = waiting.recv_many(&mut batch, BATCH_MAX).await {
@@ -54,22 +138,27 @@ pub(super) async fn run(
         let mut flushes = Vec::new();
         for queued in std::mem::take(&mut batch) {
             match queued {
-                Queued::Span(span) => spans.push(span),
+                Queued::Span(span) => spans.push(*span),
                 Queued::Flush(done) => flushes.push(done),
             }
         }
-        if let Err(loss) = export(&collector, &clock, &resource, spans).await {
-            count_dropped(loss.spans);
-            if clock.remaining(next_warning).is_zero() {
-                next_warning = clock.deadline(WARNING_INTERVAL);
-                tracing::warn!(
-                    code = "spans_dropped",
-                    target_name = collector.name(),
-                    status = loss.status.map(|status| status.as_u16()),
-                    spans = loss.spans,
-                    "the collector did not take spans; check its URL and its token"
-                );
-            }
+        let mut lost = spans.len();
+        if lost > 0 && exporter.export(spans).await.is_ok() {
+            lost = lost.min(collector.last.lock().rejected);
+        }
+        if lost > 0 {
+            count_dropped(lost);
+        }
+        if lost > 0 && clock.remaining(next_warning).is_zero() {
+            next_warning = clock.deadline(WARNING_INTERVAL);
+            let status = collector.last.lock().status;
+            tracing::warn!(
+                code = "spans_dropped",
+                target_name = collector.target.name(),
+                status = status.map(|status| status.as_u16()),
+                spans = lost,
+                "the collector did not take spans; check its URL and its token"
+            );
         }
         for done in flushes {
             let _gave_up = done.send(());
@@ -80,72 +169,6 @@ pub(super) async fn run(
     }
 }
 
-async fn export(
-    collector: &Target,
-    clock: &Clock,
-    resource: &Value,
-    spans: Vec<Value>,
-) -> Result<(), Loss> {
-    let count = spans.len();
-    if count == 0 {
-        return Ok(());
-    }
-    let scopes = json!([{"scope": {"name": "ultrakv"}, "spans": spans}]);
-    let body = json!({"resourceSpans": [{"resource": resource, "scopeSpans": scopes}]});
-    let reply = send(collector, clock, &body).await;
-    let status = reply.as_ref().map(|reply| reply.status);
-    let spans = match reply {
-        Some(reply) if reply.status.is_success() => {
-            rejected_spans(reply).await.unwrap_or(0).min(count)
-        }
-        _ => count,
-    };
-    if spans > 0 {
-        return Err(Loss { spans, status });
-    }
-    Ok(())
-}
-
 pub(super) fn count_dropped(spans: usize) {
     metrics::counter!("ultrakv_spans_dropped_total").increment(to_u64(spans));
-}
-
-/// Returns the collector's final response to a batch, or `None` if it stays unavailable.
-async fn send(collector: &Target, clock: &Clock, body: &Value) -> Option<Reply> {
-    let deadline = clock.deadline(RETRY_TIME);
-    let mut backoff = BACKOFF_FIRST;
-    while !clock.remaining(deadline).is_zero() {
-        let call = Call::new(Method::POST, PATH, clock.deadline(TIMEOUT)).json(body);
-        let requested = match collector.call_once(&call).await {
-            Ok(reply) if matches!(reply.status.as_u16(), 429 | 502..=504) => {
-                retry_after(&reply, clock)
-            }
-            Ok(reply) => return Some(reply),
-            Err(_) => None,
-        };
-        let pause = backoff.mul_f64(rand::random_range(0.5..1.0));
-        tokio::time::sleep(requested.unwrap_or_default().clamp(pause, RETRY_TIME)).await;
-        backoff = BACKOFF_MAX.min(backoff * 2);
-    }
-    None
-}
-
-fn retry_after(reply: &Reply, clock: &Clock) -> Option<Duration> {
-    reply.retry_after().or_else(|| {
-        let date = reply.headers.get(header::RETRY_AFTER)?.to_str().ok()?;
-        let now = UNIX_EPOCH + Duration::from_micros(clock.unix_us());
-        httpdate::parse_http_date(date)
-            .ok()?
-            .duration_since(now)
-            .ok()
-    })
-}
-
-/// The spans that a collector has left out of an accepted batch. They must not be sent again.
-async fn rejected_spans(reply: Reply) -> Option<usize> {
-    let body: Value = serde_json::from_slice(&reply.whole().await.ok()?).ok()?;
-    match body.pointer("/partialSuccess/rejectedSpans")? {
-        Value::String(digits) => digits.parse().ok(),
-        number => number.as_u64()?.try_into().ok(),
-    }
 }

@@ -12,7 +12,7 @@ use ultrakv_actors::clock::Deadline;
 use url::Url;
 
 use super::{Inner, Target, calls_counter, with_causes};
-use crate::outbound::breaker::Circuit;
+use crate::outbound::breaker::Breaker;
 use crate::outbound::call::{Body, Call, Policy, Reply, Source};
 use crate::outbound::direct;
 use crate::outbound::error::OutboundError;
@@ -85,23 +85,15 @@ impl Target {
         let permit = Arc::clone(permits).try_acquire_owned();
         let target = || inner.name.clone();
         let permit = permit.map_err(|_| refused(OutboundError::Busy { target: target() }))?;
-        let admitted = if call.policy.is_relayed {
-            Ok(())
-        } else {
-            let mut breaker = self.breaker().lock();
-            let now = inner.clock.now();
-            if call.policy.is_judged_by_caller && breaker.circuit() != Circuit::Closed {
-                Err(breaker.pause(now))
-            } else {
-                breaker.admit(now)
-            }
-        };
-        admitted.map_err(|pause| {
-            refused(OutboundError::Open {
-                target: target(),
-                pause,
-            })
-        })?;
+        if !call.policy.is_relayed {
+            let admitted = self.breaker().lock().admit(inner.clock.now());
+            admitted.map_err(|pause| {
+                refused(OutboundError::Open {
+                    target: target(),
+                    pause,
+                })
+            })?;
+        }
         let attempt = Attempt {
             target: self,
             policy: call.policy,
@@ -167,14 +159,15 @@ impl Target {
     async fn send_directly(&self, call: &Call) -> Result<Response, OutboundError> {
         let inner = &self.inner;
         let endpoint = &self.endpoint;
-        let headers = self.headers_of(call);
         let pool = &endpoint.pool;
-        let head = endpoint.head(&call.method, &call.path, &headers, call.body.len());
         let connect = || Box::pin(endpoint.connect(&inner.networks, inner.timeout));
-        let exchange = |stream| direct::exchange(stream, pool, &head, &call.body);
+        let exchange = |connection| async move {
+            let request = endpoint.request(call, self.headers_of(call))?;
+            direct::exchange(connection, pool, request).await
+        };
         let began = Instant::now();
-        let (stream, is_reused) = match pool.take(began).await {
-            Some(stream) => (stream, true),
+        let (connection, is_reused) = match pool.take(began).await {
+            Some(connection) => (connection, true),
             None => (
                 connect()
                     .await
@@ -182,16 +175,16 @@ impl Target {
                 false,
             ),
         };
-        let mut response = exchange(stream).await;
+        let mut response = exchange(connection).await;
         // If the server cannot be reached now, the first error stands: this request may have ended it.
         if is_reused
             && response
                 .as_ref()
                 .is_err_and(|it| it.kind() != ErrorKind::InvalidData)
             && began.elapsed() < CLOSED_WITHIN
-            && let Ok(stream) = connect().await
+            && let Ok(connection) = connect().await
         {
-            response = Box::pin(exchange(stream)).await;
+            response = Box::pin(exchange(connection)).await;
         }
         let (status, headers, body) = response.map_err(|error| self.direct_error(&error, true))?;
         Ok((status, headers, Source::Direct(body)))
@@ -247,8 +240,7 @@ impl Target {
                 OutboundError::Silent { target }
             }
         };
-        let is_unreachable = matches!(error, OutboundError::Unreachable { .. });
-        self.failed(error.code(), is_unreachable || !policy.is_judged_by_caller);
+        self.failed(error.code(), true);
         Err(error)
     }
 
@@ -301,7 +293,7 @@ impl Attempt<'_> {
         self.ended = true;
         let response = response?;
         let status = response.0;
-        let is_counted = !self.policy.is_judged_by_caller;
+        let is_counted = !self.policy.is_relayed;
         // A 501 for an unimplemented feature is no sign of an unhealthy server.
         if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED {
             self.target.failed("target_fault", is_counted);
@@ -313,7 +305,7 @@ impl Attempt<'_> {
                 .get_or_init(|| calls_counter(name, "answered"))
                 .increment(1);
             if is_counted {
-                self.target.judge(true);
+                self.target.change(Breaker::succeeded);
             }
         }
         Ok(response)

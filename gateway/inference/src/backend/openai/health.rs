@@ -1,13 +1,14 @@
 //! What the outcomes of requests say about a model server, and how many retries the fleet can afford. Pure: times are arguments, in
 //! milliseconds.
 
-/// A server is ejected after this many failures in a row, or once this share of its recent requests has failed.
-const FAILURES_MAX: u32 = 3;
-const FAILURE_RATE_MAX: f64 = 0.3;
-/// The weight of the latest outcome in the failure rate.
-const LATEST_WEIGHT: f64 = 0.1;
-/// The time between the trial requests of an ejected server. It doubles with each failure.
-const TRIAL_MS: (u64, u64) = (1_000, 30_000);
+use ultrakv_actors::clock::Now;
+use ultrakv_gateway_core::outbound::{Breaker, BreakerRules, Circuit};
+
+/// A server is ejected sooner than an outbound target, and also for frequent failures, since others can serve its requests.
+const EJECTION: BreakerRules = BreakerRules {
+    failures_max: 3,
+    latest_weight: 0.1,
+};
 /// The longest time that a full server is avoided, whatever its `Retry-After` says.
 const BUSY_MS_MAX: u64 = 5_000;
 
@@ -21,16 +22,11 @@ pub(super) enum Status {
     Ejected,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Health {
     /// This node's requests in progress on the server.
     pub(super) calls: usize,
-    failures: u32,
-    failure_rate: f64,
-    /// The time between trials; zero if the server has been healthy for a while.
-    pause_ms: u64,
-    /// The time of the next trial request, while the server is ejected.
-    trial_ms: Option<u64>,
+    breaker: Breaker,
     busy_until_ms: u64,
     /// When the server last produced output, or got work after being idle.
     output_ms: u64,
@@ -42,6 +38,21 @@ pub(super) struct Health {
     pub(super) lost_before_ms: u64,
     /// When a request last succeeded.
     pub(super) succeeded_ms: u64,
+}
+
+impl Default for Health {
+    fn default() -> Self {
+        Self {
+            calls: 0,
+            breaker: Breaker::new(EJECTION),
+            busy_until_ms: 0,
+            output_ms: 0,
+            earlier_silence_ms: 0,
+            is_probed: false,
+            lost_before_ms: 0,
+            succeeded_ms: 0,
+        }
+    }
 }
 
 impl Health {
@@ -74,26 +85,14 @@ impl Health {
     }
 
     pub(super) fn succeeded(&mut self, now_ms: u64) {
-        self.failures = 0;
-        self.trial_ms = None;
+        self.breaker.succeeded();
         self.output_ms = now_ms;
         self.succeeded_ms = now_ms;
-        self.failure_rate *= 1.0 - LATEST_WEIGHT;
-        if self.failure_rate < LATEST_WEIGHT / 2.0 {
-            self.pause_ms = 0;
-        }
     }
 
     /// Records a failure, and returns whether it ejects the server.
     pub(super) fn failed(&mut self, now_ms: u64) -> bool {
-        self.failures = self.failures.saturating_add(1);
-        self.failure_rate += LATEST_WEIGHT * (1.0 - self.failure_rate);
-        let is_bad = self.failures >= FAILURES_MAX || self.failure_rate > FAILURE_RATE_MAX;
-        let ejects = is_bad && !self.is_ejected();
-        if ejects {
-            self.delay_trial(now_ms);
-        }
-        ejects
+        self.breaker.failed(Now(now_ms))
     }
 
     /// Records that the server refused a request for lack of capacity.
@@ -101,22 +100,13 @@ impl Health {
         self.busy_until_ms = now_ms + ms.min(BUSY_MS_MAX);
     }
 
-    fn delay_trial(&mut self, now_ms: u64) {
-        self.pause_ms = (self.pause_ms * 2).clamp(TRIAL_MS.0, TRIAL_MS.1);
-        self.trial_ms = Some(now_ms + self.pause_ms);
-    }
-
     pub(super) const fn is_ejected(&self) -> bool {
-        self.trial_ms.is_some()
+        !matches!(self.breaker.circuit(), Circuit::Closed)
     }
 
     /// Returns whether the server is due a trial request, which the caller must then send.
     pub(super) fn take_trial(&mut self, now_ms: u64) -> bool {
-        let is_due = self.trial_ms.is_some_and(|at| at <= now_ms);
-        if is_due {
-            self.delay_trial(now_ms);
-        }
-        is_due
+        self.is_ejected() && self.breaker.admit(Now(now_ms)).is_ok()
     }
 
     /// Returns whether the server has been silent for `ms` and has no probe in progress. The caller must then start one.
@@ -170,28 +160,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ejected_server_gets_ever_fewer_trials_until_one_succeeds() {
+    fn only_an_ejected_server_gets_trials_and_one_success_readmits_it() {
         let mut health = Health::default();
+        assert!(!health.take_trial(0));
+        assert_eq!([0; 3].map(|now| health.failed(now)), [false, false, true]);
         assert_eq!(
-            [0; 4].map(|now| health.failed(now)),
-            [false, false, true, false]
+            [999, 1_000, 1_001].map(|now| health.take_trial(now)),
+            [false, true, false]
         );
-        let trials: Vec<u64> = (0..100).filter(|s| health.take_trial(s * 1_000)).collect();
-        assert_eq!(trials, [1, 3, 7, 15, 31, 61, 91]);
+        assert_eq!(health.status(1, 0), Status::Ejected);
         health.succeeded(0);
         assert_eq!(health.status(1, 0), Status::Healthy);
-    }
-
-    #[test]
-    fn frequent_failures_eject_a_server_and_rare_ones_do_not() {
-        for (every, is_ejected) in [(2, true), (10, false)] {
-            let mut health = Health::default();
-            let mut rounds = (0..100).map(|_| {
-                (1..every).for_each(|_| health.succeeded(0));
-                health.failed(0)
-            });
-            assert_eq!(rounds.any(|ejects| ejects), is_ejected);
-        }
     }
 
     #[test]
