@@ -91,9 +91,6 @@ impl Node {
 
     /// As [`Node::start`], with a disk tier, a shard for each of these GPUs, and the blocks in a folder that was opened for this plan
     /// and these GPUs.
-    ///
-    /// # Errors
-    /// As [`Node::start`].
     pub async fn start_in(
         mut plan: NodePlan,
         disk: Option<Disk>,

@@ -113,7 +113,7 @@ impl Arena {
     }
 
     /// As [`Arena::new`], for pages of which `group` share one page of the operating system.
-    pub fn in_groups(pages: u32, group: u32) -> Self {
+    pub(crate) fn in_groups(pages: u32, group: u32) -> Self {
         let mut free = Ranges::default();
         free.insert(PageRange { first: 0, pages });
         Self {
@@ -143,7 +143,7 @@ impl Arena {
     }
 
     /// Number of free pages that are still backed by physical memory.
-    pub const fn resident_free_pages(&self) -> u32 {
+    pub(crate) const fn resident_free_pages(&self) -> u32 {
         self.resident_free.pages() + self.resident_closed.pages()
     }
 
@@ -177,12 +177,12 @@ impl Arena {
     }
 
     /// Whether a contiguous range of `pages` pages is free.
-    pub fn has_range(&self, pages: u32) -> bool {
+    pub(crate) fn has_range(&self, pages: u32) -> bool {
         self.free.best_fit(pages).is_some()
     }
 
     /// Returns the length of the longest free range and the number of free ranges.
-    pub fn free_ranges(&self) -> (u32, usize) {
+    pub(crate) fn free_ranges(&self) -> (u32, usize) {
         let longest = self.free.longest().map_or(0, |range| range.pages);
         (longest, self.free.ranges())
     }

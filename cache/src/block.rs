@@ -1,5 +1,7 @@
 //! The block header: its fixed binary layout, and the checksum that binds payload, header and key together.
 
+#![warn(clippy::indexing_slicing)]
+
 use thiserror::Error;
 use ultrakv_base::to_u64;
 

@@ -54,9 +54,9 @@ mod token;
 mod writer;
 
 pub use contract::{Chooser, Contract, Evidence};
-pub use decode::{DecodeError, Decoder, RecodeError};
+pub use decode::{DecodeError, Decoder};
 pub use encode::{EncodeError, Encoded, Encoder, RawBlock};
-pub use frame::{FRAME_HEADER_BYTES, Frame, FrameError, LAYER_ROW_BYTES, ScaleLayout};
+pub use frame::{Frame, FrameError, ScaleLayout};
 pub use isa::Isa;
 
 /// How a payload is encoded.
@@ -131,7 +131,7 @@ impl Codec {
 
     /// Whether a block in this codec may be re-encoded as `to`. An exact block may use any codec, a lossy one only a coarser codec:
     /// a finer one would take more space without undoing the loss.
-    pub const fn may_become(self, to: Self) -> bool {
+    pub(crate) const fn may_become(self, to: Self) -> bool {
         self.is_exact() || (!to.is_exact() && to.code() > self.code())
     }
 

@@ -209,7 +209,7 @@ impl Forest {
     }
 
     /// Sets the depth of a block whose parent is not present.
-    pub fn set_depth(&mut self, id: BlockId, depth: u16) {
+    pub(crate) fn set_depth(&mut self, id: BlockId, depth: u16) {
         self.vertices[id.0].depth = depth;
     }
 
@@ -219,7 +219,7 @@ impl Forest {
     }
 
     /// Whether no prefix match infers the presence of other blocks through `id`, so that removing it with children slows no match.
-    pub fn is_severed(&self, id: BlockId) -> bool {
+    pub(crate) fn is_severed(&self, id: BlockId) -> bool {
         let vertex = &self.vertices[id.0];
         vertex.path == NONE || vertex.offset < self.paths[vertex.path].floor
     }

@@ -25,7 +25,7 @@ pub const PLACEMENT_RUN_BLOCKS: usize = 16;
 /// Whether the block at `depth` is the first of a run.
 ///
 /// Runs are short near the root, where chains mostly diverge. Stored formats depend on these boundaries.
-pub const fn begins_run(depth: usize) -> bool {
+pub(crate) const fn begins_run(depth: usize) -> bool {
     match depth {
         0..=2 => true,
         3..64 => depth.is_multiple_of(4),

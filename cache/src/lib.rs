@@ -116,8 +116,8 @@ pub use checksum::Checksum;
 pub use codec::Codec;
 pub use effect::{Effect, Lent, Listed, PinOutcome, PutRefusal, Shrinkable};
 pub use entry::{
-    ENTRY_OVERHEAD_BYTES, Entry, EntryBox, EntryClass, EntryCount, EntryFull, EntryPage,
-    EntryTotals, EntryUsage, EntryValue, INTERNAL_PREFIX,
+    ENTRY_OVERHEAD_BYTES, Entry, EntryBox, EntryClass, EntryFull, EntryPage, EntryTotals,
+    EntryUsage, EntryValue, INTERNAL_PREFIX,
 };
 pub use event::{
     ArenaId, ContractId, Event, LeaseId, ListPage, Pin, Recast, ReservationId, ReserveBlock,
@@ -126,12 +126,12 @@ pub use event::{
 pub use forest::{BlockId, Forest, Inserted};
 pub use key::{
     BlockAddress, BlockKey, DomainSecret, EffectiveDomain, KeyInputs, KeySpace, Namespace,
-    PLACEMENT_RUN_BLOCKS, ParseKeyError, SLOT_COUNT, begins_run, entry_slot, opaque_key,
+    PLACEMENT_RUN_BLOCKS, ParseKeyError, SLOT_COUNT, entry_slot, opaque_key,
 };
 pub use layout::{BlockKind, BlockLayout, Dtype, LAYOUT_VERSION};
 pub use policy::{
-    BlockInfo, ClassStats, Explanation, IncomingBlock, Lfuda, Lru, Policy, PolicyDescriptor,
-    PolicyKind, PolicyStats, Rank, Setup,
+    BlockInfo, ClassStats, Explanation, IncomingBlock, Lru, Policy, PolicyDescriptor, PolicyKind,
+    PolicyStats, Rank, Setup,
 };
 pub use quota::{DomainLocation, DomainUse, EntryOwner, Quota};
 pub use shard::{

@@ -71,13 +71,15 @@ impl Candidate {
             (Affinity::Machine, true) => 1.0 / 32.0,
             (Affinity::Node, true) => FORGET + 1.0 / 8.0,
         };
-        let (full, copy) = match self.is_full {
-            true => (FULL, COPY_FULL),
-            false => (0.0, COPY),
+        let (full, copy) = if self.is_full {
+            (FULL, COPY_FULL)
+        } else {
+            (0.0, COPY)
         };
-        let moved = match self.holds_parent {
-            true => 0.0,
-            false => move_cost + copy * self.head_share,
+        let moved = if self.holds_parent {
+            0.0
+        } else {
+            move_cost + copy * self.head_share
         };
         let known = if self.had_them { FORGET } else { 0.0 };
         self.turnover + full + moved - discount - known

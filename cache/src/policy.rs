@@ -50,14 +50,10 @@ mod sieve;
 pub use adaptive::Adaptive;
 pub use arc::Arc;
 pub use explain::{ClassStats, Explanation, PolicyStats};
-pub use gdsf::Gdsf;
-pub use lfuda::Lfuda;
-pub use lirs::Lirs;
+#[cfg(test)]
+pub(crate) use lfuda::Lfuda;
 pub use lru::Lru;
-pub use mq::Mq;
 pub use registry::{PolicyDescriptor, PolicyKind, Setup};
-pub use s3_fifo::S3Fifo;
-pub use sieve::Sieve;
 
 /// A block's eviction rank. No soft-pinned block is evicted while a normal one can be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -59,9 +59,6 @@ impl Simulation {
     }
 
     /// Stores a block after `parent`. `on_evict` gets each victim, and the milliseconds since its last use.
-    ///
-    /// # Errors
-    /// [`NotStored`].
     pub fn store(
         &mut self,
         key: &BlockKey,

@@ -22,9 +22,9 @@ use crate::network::NodeIndex;
 use crate::rng::Rng;
 
 /// The maximum number of log entries. There are no snapshots, since a run is short.
-pub const LOG_ENTRIES_MAX: usize = 1 << 20;
+pub(crate) const LOG_ENTRIES_MAX: usize = 1 << 20;
 /// The maximum number of entries in one message.
-pub const BATCH_ENTRIES_MAX: usize = 64;
+pub(crate) const BATCH_ENTRIES_MAX: usize = 64;
 /// The maximum number of pending proposals, and of pending leadership confirmations, at a leader.
 pub const WAITING_MAX: usize = 1_024;
 
@@ -111,13 +111,13 @@ impl<C: Clone> Consensus<C> {
 
     /// The state that survives a restart.
     #[must_use]
-    pub fn persisted(&self) -> Persisted<C> {
+    pub(crate) fn persisted(&self) -> Persisted<C> {
         self.durable.clone()
     }
 
     /// The commands of the member's log after an index, committed or not, with their indices.
     #[must_use]
-    pub fn commands_after(&self, index: u64) -> Vec<(u64, &C)> {
+    pub(crate) fn commands_after(&self, index: u64) -> Vec<(u64, &C)> {
         self.durable.commands_after(index)
     }
 
@@ -160,7 +160,7 @@ impl<C: Clone> Consensus<C> {
 
     /// The last known leader, possibly this member; only a hint.
     #[must_use]
-    pub const fn leader_hint(&self) -> Option<NodeIndex> {
+    pub(crate) const fn leader_hint(&self) -> Option<NodeIndex> {
         self.leader
     }
 
@@ -172,7 +172,7 @@ impl<C: Clone> Consensus<C> {
 
     /// Whether this member detected a safety violation: a committed entry overwritten, or two leaders in one term.
     #[must_use]
-    pub const fn is_contradicted(&self) -> bool {
+    pub(crate) const fn is_contradicted(&self) -> bool {
         self.safety_violated
     }
 

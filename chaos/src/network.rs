@@ -162,7 +162,7 @@ impl<M: Clone> Network<M> {
 
     /// The next arrival up to and including `limit`; if there is none, time moves to `limit`
     /// (except to the end of time, where it stays).
-    pub fn next_before(&mut self, limit: Us) -> Option<Arrival<M>> {
+    pub(crate) fn next_before(&mut self, limit: Us) -> Option<Arrival<M>> {
         while let Some(first) = self.waiting.first_entry() {
             let (at, _) = *first.key();
             if at > limit {
@@ -200,7 +200,7 @@ impl<M: Clone> Network<M> {
     }
 
     /// Heals every cut link.
-    pub fn heal_all(&mut self) {
+    pub(crate) fn heal_all(&mut self) {
         self.cuts.clear();
     }
 
@@ -241,7 +241,7 @@ impl<M: Clone> Network<M> {
     }
 
     /// Changes how links behave from now on; messages in flight are unaffected.
-    pub fn set_shape(&mut self, shape: LinkShape) {
+    pub(crate) fn set_shape(&mut self, shape: LinkShape) {
         self.shape = shape;
     }
 

@@ -5,7 +5,7 @@ use rand_chacha::ChaCha8Rng;
 use ultrakv_base::{DebugUnwrap as _, to_u64, to_usize};
 
 /// One million: probabilities are integers in parts per million, so that rounding never differs between machines.
-pub const PPM: u32 = 1_000_000;
+pub(crate) const PPM: u32 = 1_000_000;
 
 /// A seeded random number generator.
 #[derive(Debug, Clone)]
@@ -43,7 +43,7 @@ impl Rng {
     }
 
     /// Returns true with a probability of `ppm` per million.
-    pub fn bernoulli_ppm(&mut self, ppm: u32) -> bool {
+    pub(crate) fn bernoulli_ppm(&mut self, ppm: u32) -> bool {
         // Draws even when the result is certain, so that changing a probability does not shift the rest of the sequence.
         self.below(u64::from(PPM)) < u64::from(ppm)
     }

@@ -61,13 +61,12 @@ pub use explain::ChainPart;
 pub use feed::BlockReports;
 pub use hint::Hint;
 pub use locate::{Intent, Locations, Lookup};
-pub use mover::BlockMover;
+pub(crate) use mover::BlockMover;
 pub use options::{Ack, BlockOptions};
 pub use progress::Progress;
 pub use reader::{
     BlockReader, CountUse, Destination, ReadBlock, ReadItem, ReadRequest, window_length,
 };
-pub use reporting::DirectoryReporting;
 pub use router::{BlockParts, Blocks};
 pub use serve::BlockService;
 pub(crate) use serve::domain_of;

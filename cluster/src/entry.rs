@@ -10,10 +10,9 @@ mod ttl;
 mod tests;
 
 pub(crate) use host::{CutId, CutStep, SlotCursor, SlotPage};
-pub use host::{
-    EntryCounts, EntryHost, HostLinks, HostPlan, LiveMembers, Proposer, SlotState, TenureCheck,
-};
+pub use host::{EntryCounts, EntryHost, HostLinks, HostPlan, Proposer, TenureCheck};
 pub(crate) use host::{EntryLog, Marker};
+pub(crate) use host::{LiveMembers, SlotState};
 pub use router::{
     EntryAck, EntryCall, EntryChange, EntryError, EntryFound, EntryOptions, EntryPermit,
     EntryRefusal, EntryReply, EntryRouter, EntrySlots, EntryStep, ForwardHandler, NextOwner,

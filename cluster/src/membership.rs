@@ -429,9 +429,10 @@ impl Reconciler {
         // A job that ended before this incarnation is marked as draining would neither keep slots away from it nor let it leave.
         let me = view.members().get(parts.local.me);
         let is_draining = me.is_some_and(|me| me.state == MemberState::Draining);
-        let obstacle = match progress.is_drained && is_draining {
-            true => parts.prompts.hand_over(),
-            false => Some(progress.lacks.reason()),
+        let obstacle = if progress.is_drained && is_draining {
+            parts.prompts.hand_over()
+        } else {
+            Some(progress.lacks.reason())
         };
         let (state, reason, done) = match obstacle {
             None if matches!(

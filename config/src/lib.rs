@@ -8,6 +8,8 @@
 //!            yaml, environment            settle, check
 //! ```
 
+#![warn(clippy::indexing_slicing)]
+
 mod address;
 mod check;
 mod dotenv;

@@ -21,9 +21,6 @@ pub fn load(sources: &Sources) -> Result<Loaded, ConfigError> {
 }
 
 /// As [`load`], for a process with this memory limit, which the default of `cache.bytes_max` follows.
-///
-/// # Errors
-/// As [`load`].
 pub fn load_within(
     sources: &Sources,
     memory_limit_bytes: Option<u64>,

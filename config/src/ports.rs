@@ -10,7 +10,7 @@ pub const HTTP: u16 = 7800;
 /// The default port of the admin listener: metrics, health, readiness, the actor tree.
 pub const ADMIN: u16 = 7801;
 /// The default port for messages between nodes, over QUIC (UDP); only members of a cluster listen.
-pub const CLUSTER: u16 = 7802;
+pub(crate) const CLUSTER: u16 = 7802;
 /// The default port for block transfers between nodes, over TCP; only members of a cluster listen.
 pub const BULK: u16 = 7803;
 /// The usual port of `resp.bind`, the listener for Redis clients, which is off by default.
@@ -32,7 +32,7 @@ pub const OURS: [u16; 5] = [HTTP, ADMIN, CLUSTER, BULK, RESP];
 
 /// Ports commonly used by other programs: Grafana, Redis, common HTTP servers, MinIO and Mooncake, Prometheus, Alertmanager,
 /// LMCache, vLLM's message queues, gRPC examples, SGLang, and the six business services.
-pub const FOREIGN: [u16; 21] = [
+pub(crate) const FOREIGN: [u16; 21] = [
     3000, 5557, 5710, 6379, 8000, 8001, 8002, 8003, 8004, 8005, 8080, 9000, 9001, 9002, 9003, 9090,
     9093, 9300, 16379, 30000, 50051,
 ];
@@ -44,6 +44,7 @@ pub const fn loopback(port: u16) -> SocketAddr {
 }
 
 // Checked at compile time: a clash shows only on a machine that runs both programs, which the test machines do not.
+#[expect(clippy::indexing_slicing, reason = "a wrong index fails the build")]
 const _: () = {
     let mut ours = 0;
     while ours < OURS.len() {

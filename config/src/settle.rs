@@ -345,9 +345,10 @@ fn derive_budgets(loaded: &mut Loaded, limit_bytes: Option<u64>) {
     }
     if !is_set("cache.entry_bytes_max") {
         let stores_user_data = settings.resp.bind.is_some() || settings.service_doors.open;
-        cache.entry_bytes_max = match stores_user_data {
-            true => cache.bytes_max / 2,
-            false => cache.entry_bytes_max.min(cache.bytes_max / 8),
+        cache.entry_bytes_max = if stores_user_data {
+            cache.bytes_max / 2
+        } else {
+            cache.entry_bytes_max.min(cache.bytes_max / 8)
         };
     }
     if let Some(bytes) = fitting_bytes {

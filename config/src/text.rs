@@ -34,9 +34,6 @@ impl std::error::Error for TextError {}
 
 /// Decodes bytes by their byte order mark, else by the stated charset, else as UTF-8. No encoding is guessed, since a wrong guess
 /// gives other letters without an error.
-///
-/// # Errors
-/// [`TextError`].
 pub fn decode(bytes: &[u8], charset: Option<&str>) -> Result<String, TextError> {
     let stated = charset.map_or(Ok(UTF_8), |name| {
         let known = Encoding::for_label_no_replacement(name.as_bytes());

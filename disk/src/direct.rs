@@ -30,9 +30,10 @@ fn address(bytes: &[u8]) -> u64 {
 
 /// The zeros to write at `offset` before a payload, so that the payload can go from its pages to the disk without a copy.
 pub(crate) fn padding(offset: u64, payload_bytes: u64) -> Vec<u8> {
-    match payload_bytes >= BYTES_MIN && excess(payload_bytes) == 0 {
-        true => vec![0; shortfall(offset)],
-        false => Vec::new(),
+    if payload_bytes >= BYTES_MIN && excess(payload_bytes) == 0 {
+        vec![0; shortfall(offset)]
+    } else {
+        Vec::new()
     }
 }
 

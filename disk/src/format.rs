@@ -3,6 +3,8 @@
 //! A segment is two files: its payloads, and an index of fixed-size rows. Each row has its own checksum, so a damaged
 //! row costs one block, and a row is erased by overwriting it with zeros. A payload is covered by the checksum in its block header.
 
+#![warn(clippy::indexing_slicing)]
+
 use std::ops::Range;
 
 use bytes::{Buf as _, BufMut as _};

@@ -3,6 +3,8 @@
 //! After the header come frames, each with its length and checksum: the caller's summary, the blocks, and an empty one. A block has the
 //! disk tier's row, followed by what only memory needs.
 
+#![warn(clippy::indexing_slicing)]
+
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
@@ -46,9 +48,6 @@ pub struct IndexWriter<'a> {
 
 impl<'a> IndexWriter<'a> {
     /// Writes the header and the summary.
-    ///
-    /// # Errors
-    /// Those of the output.
     pub fn begin(output: &'a mut dyn Write, summary: Vec<u8>) -> io::Result<Self> {
         output.write_all(&File::MemoryIndex.header(VERSION))?;
         let mut writer = Self {
@@ -61,9 +60,6 @@ impl<'a> IndexWriter<'a> {
     }
 
     /// Adds a block of a domain.
-    ///
-    /// # Errors
-    /// Those of the output.
     pub fn push(
         &mut self,
         block: &SavedBlock,
@@ -98,9 +94,6 @@ impl<'a> IndexWriter<'a> {
     }
 
     /// Writes the last blocks, and the mark of the end.
-    ///
-    /// # Errors
-    /// Those of the output.
     pub fn finish(mut self) -> io::Result<()> {
         if !self.frame.is_empty() {
             self.end_frame()?;
@@ -127,9 +120,6 @@ pub struct IndexReader {
 
 impl IndexReader {
     /// Returns the reader and the summary.
-    ///
-    /// # Errors
-    /// [`IndexError`].
     pub fn open(input: Box<dyn Read + Send>) -> Result<(Self, Vec<u8>), IndexError> {
         let mut reader = Self { input, frames: 0 };
         let header = reader.read(to_u64(HEADER_BYTES))?;
@@ -143,18 +133,12 @@ impl IndexReader {
     }
 
     /// Verifies the remaining frames.
-    ///
-    /// # Errors
-    /// [`IndexError`].
     pub fn verify(mut self) -> Result<(), IndexError> {
         while !self.next_frame()?.is_empty() {}
         Ok(())
     }
 
     /// The next few thousand blocks, without those that have expired, are deleted or have no arena; `None` at the end.
-    ///
-    /// # Errors
-    /// [`IndexError`].
     pub fn next_blocks(
         &mut self,
         arenas: &BTreeMap<DomainTag, ArenaId>,

@@ -1,5 +1,7 @@
 //! Deletions, and the record of those that a folder's files have yet to get.
 
+#![warn(clippy::indexing_slicing)]
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf as _, BufMut as _};

@@ -45,9 +45,10 @@ impl Disk {
     }
 
     fn check_writable(&self) -> io::Result<()> {
-        match self.is_read_only {
-            true => Err(rustix::io::Errno::ROFS.into()),
-            false => Ok(()),
+        if self.is_read_only {
+            Err(rustix::io::Errno::ROFS.into())
+        } else {
+            Ok(())
         }
     }
 
@@ -73,12 +74,14 @@ impl Simulated {
     }
 
     /// Sets the size of the disk.
-    pub fn set_capacity(&self, bytes: Option<u64>) {
+    #[cfg(test)]
+    pub(crate) fn set_capacity(&self, bytes: Option<u64>) {
         self.disk.lock().capacity_bytes = bytes;
     }
 
     /// Sets whether writes and removals are refused.
-    pub fn set_read_only(&self, is_read_only: bool) {
+    #[cfg(test)]
+    pub(crate) fn set_read_only(&self, is_read_only: bool) {
         self.disk.lock().is_read_only = is_read_only;
     }
 

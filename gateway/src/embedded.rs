@@ -12,7 +12,7 @@ use ultrakv_model as model;
 
 /// The model backend that runs the inference engine in this process.
 #[derive(Debug)]
-pub struct EmbeddedBackend {
+pub(crate) struct EmbeddedBackend {
     engine: model::Engine,
     card: ModelCard,
     key_inputs: KeyInputs,
@@ -25,7 +25,7 @@ impl EmbeddedBackend {
     /// Creates a backend that serves `engine` under `name`, or else under the engine's own name. `entropy` seeds the sampling of
     /// requests without a seed.
     #[must_use]
-    pub fn new(engine: model::Engine, name: Option<String>, entropy: Entropy) -> Self {
+    pub(crate) fn new(engine: model::Engine, name: Option<String>, entropy: Entropy) -> Self {
         let info = engine.info();
         let card = ModelCard {
             name: name.unwrap_or_else(|| info.name.clone()),

@@ -18,21 +18,10 @@ pub mod telemetry;
 #[cfg(test)]
 mod tests;
 
-pub use ultrakv_gateway_business::{service, task, workflow};
+pub use ultrakv_gateway_business::service;
 pub use ultrakv_gateway_core::server::{Tls, TlsError};
-pub use ultrakv_gateway_core::{auth, edge, extract, limits, outbound, problem, server};
-pub use ultrakv_gateway_inference::{admission, gateway_actor, process, service_actor};
+pub use ultrakv_gateway_core::{auth, limits, outbound, server};
+pub use ultrakv_gateway_inference::process;
 pub use ultrakv_gateway_kv::{database_salt, redis_entry};
 
-pub use auth::Caller;
 pub use gateway::{Gateway, GatewayParts, ReservedListeners, StartError, hold, open, start};
-pub use problem::Problem;
-pub use state::AppState;
-
-pub mod backend {
-    //! Model backends: the embedded engine, and external servers.
-
-    pub use ultrakv_gateway_inference::backend::*;
-
-    pub use crate::embedded::EmbeddedBackend;
-}

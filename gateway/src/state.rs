@@ -24,7 +24,7 @@ use crate::history::HistoryRecorder;
 
 /// The state behind the admin, login and inference routes.
 #[derive(Clone)]
-pub struct AppState {
+pub(crate) struct AppState {
     /// The inference pipeline.
     pub processor: Processor,
     /// The store of background tasks, which outlive their requests.

@@ -57,7 +57,7 @@ pub enum GpuError {
     /// A range of a GPU transfer lies outside its memory, or source and target differ in length.
     #[error("a range lies outside its GPU memory, or source and target differ in length")]
     Range,
-    /// The transfer exceeds [`PIECES_MAX`](crate::PIECES_MAX) pieces or [`TRANSFER_BYTES_MAX`](crate::TRANSFER_BYTES_MAX) bytes.
+    /// The transfer exceeds `PIECES_MAX` pieces or [`TRANSFER_BYTES_MAX`](crate::TRANSFER_BYTES_MAX) bytes.
     #[error("the GPU transfer has too many pieces or bytes")]
     TooLarge,
     /// The memory belongs to another GPU.

@@ -183,18 +183,12 @@ impl Gpu {
     }
 
     /// Waits until the imports that have been dropped are unmapped.
-    ///
-    /// # Errors
-    /// [`GpuError::Lost`].
     pub async fn unmapped(&self) -> Result<(), GpuError> {
         // The thread runs calls in order.
         self.call(|_, _| Ok(())).await
     }
 
     /// Takes `len` bytes from the pool. Fragmentation never makes it fail.
-    ///
-    /// # Errors
-    /// [`GpuError::Full`], [`GpuError::OutOfMemory`] or [`GpuError::Lost`].
     pub async fn allocate(&self, len: u64) -> Result<Buffer, GpuError> {
         self.loss().map_or(Ok(()), Err)?;
         let taken = self.shared().pool.lock().take(len)?;
@@ -233,9 +227,6 @@ impl Gpu {
     }
 
     /// Allocates memory outside the budget, for the lifetime of this GPU's context, and exports it as an engine does.
-    ///
-    /// # Errors
-    /// [`GpuError::Lost`].
     pub async fn export(&self, len: u64) -> Result<(Import, [u8; HANDLE_BYTES]), GpuError> {
         self.call(move |gpu, context| {
             let start = context.allocate(len)?;
@@ -261,18 +252,12 @@ impl Gpu {
 
     /// Benchmarks the raw driver: returns the best time of `rounds` for uploading `len` bytes from pinned memory, and for downloading them.
     /// The memory for this is kept for the lifetime of this GPU's context.
-    ///
-    /// # Errors
-    /// [`GpuError::Lost`].
     pub async fn time_driver(&self, len: u64, rounds: u32) -> Result<[Duration; 2], GpuError> {
         self.call(move |_, context| crate::self_test::time_driver(context, len, rounds))
             .await
     }
 
     /// Maps the allocation that another process exported with `cuIpcGetMemHandle`.
-    ///
-    /// # Errors
-    /// [`GpuError::Import`] or [`GpuError::Lost`].
     pub async fn import(&self, handle: [u8; HANDLE_BYTES]) -> Result<Import, GpuError> {
         self.import_with(move |context| context.import(handle))
             .await
@@ -349,9 +334,6 @@ impl Gpu {
     }
 
     /// Copies ranges of GPU memory into a new host buffer.
-    ///
-    /// # Errors
-    /// [`GpuError::TooLarge`], [`GpuError::OtherGpu`] or [`GpuError::Lost`].
     pub async fn download(&self, from: DeviceRanges) -> Result<Bytes, GpuError> {
         if from.len() > TRANSFER_BYTES_MAX {
             return Err(GpuError::TooLarge);

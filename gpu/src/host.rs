@@ -33,7 +33,7 @@ use crate::step::Copies;
 use crate::worker::Shared;
 
 /// Arenas are pinned in chunks of this size.
-pub const PIN_BYTES: usize = ultrakv_cache::CHUNK_BYTES;
+pub(crate) const PIN_BYTES: usize = ultrakv_cache::CHUNK_BYTES;
 /// How long a transfer waits for its memory to be pinned. It is staged after that.
 const PIN_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -9,9 +9,9 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::{Gpu, GpuError};
 
 /// Most pieces in one [`DeviceRanges`], after neighbours are merged.
-pub const PIECES_MAX: usize = 1 << 20;
+pub(crate) const PIECES_MAX: usize = 1 << 20;
 /// The most CUDA IPC handles and sets of descriptors that one GPU has mapped.
-pub const IMPORTS_MAX: usize = 4096;
+pub(crate) const IMPORTS_MAX: usize = 4096;
 
 /// A range of device memory.
 #[derive(Clone, Copy, Debug)]

@@ -48,7 +48,7 @@ impl SavingStats {
     }
 
     /// Share of the cost that was saved.
-    pub fn cost_ratio(&self) -> f64 {
+    pub(crate) fn cost_ratio(&self) -> f64 {
         if self.cost > 0.0 {
             self.saved_cost / self.cost
         } else {
@@ -65,8 +65,6 @@ pub struct Cache {
     placements: BTreeMap<BlockKey, usize>,
     cost: Cost,
     saved: SavingStats,
-    /// Evicted keys; recorded only after the first call of `take_evicted`.
-    evicted: Option<Vec<BlockKey>>,
 }
 
 /// A simulated node with its own eviction policy.
@@ -96,13 +94,7 @@ impl Cache {
             placements: BTreeMap::new(),
             cost,
             saved: SavingStats::default(),
-            evicted: None,
         }
-    }
-
-    /// Returns the blocks evicted since the last call. The first call starts the recording and returns none.
-    pub fn take_evicted(&mut self) -> Vec<BlockKey> {
-        self.evicted.replace(Vec::new()).unwrap_or_default()
     }
 
     /// Returns whether any node holds the block.
@@ -134,9 +126,8 @@ impl Cache {
         let Some(node) = self.nodes.get_mut(at) else {
             return false;
         };
-        let on_evict = |key: &BlockKey, _| {
+        let on_evict = |_: &BlockKey, _| {
             self.saved.evictions += 1;
-            self.evicted.iter_mut().for_each(|keys| keys.push(*key));
         };
         let stored = node.shard.store(key, parent, attributes, on_evict);
         self.saved.bypassed += u64::from(stored == Err(NotStored::Declined));

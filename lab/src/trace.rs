@@ -4,7 +4,9 @@ mod read;
 mod table;
 mod write;
 
-pub use read::{Format, OURS_BEGINS, TraceError, read};
+#[cfg(test)]
+pub(crate) use read::OURS_BEGINS;
+pub use read::{Format, TraceError, read};
 pub use write::write;
 
 use ultrakv_cache::BlockKey;
@@ -42,7 +44,7 @@ impl Trace {
     }
 
     /// Adds a new block, and returns its number.
-    pub fn add_block(&mut self) -> u32 {
+    pub(crate) fn add_block(&mut self) -> u32 {
         let number = u32::try_from(self.keys.len()).unwrap_or(u32::MAX);
         self.keys.push(BlockKey::pseudorandom(number.into()));
         number
@@ -65,12 +67,12 @@ impl Trace {
     }
 
     /// Returns the number of distinct blocks.
-    pub const fn unique_blocks(&self) -> usize {
+    pub(crate) const fn unique_blocks(&self) -> usize {
         self.keys.len()
     }
 
     /// Returns the number of block accesses of all requests.
-    pub fn touches(&self) -> usize {
+    pub(crate) fn touches(&self) -> usize {
         self.requests
             .iter()
             .map(|request| request.blocks.len())

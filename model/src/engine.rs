@@ -204,9 +204,6 @@ impl Engine {
     }
 
     /// As [`Self::render_chat`], with the template variable `enable_thinking` set to false.
-    ///
-    /// # Errors
-    /// As [`Self::render_chat`].
     pub fn render_chat_without_thinking(
         &self,
         messages: &[ChatMessage],

@@ -64,9 +64,9 @@ pub struct SamplingOptions {
 
 impl SamplingOptions {
     /// Most stop texts in one generation: each is searched for in every piece of new text.
-    pub const STOPS_MAX: usize = 64;
+    pub(crate) const STOPS_MAX: usize = 64;
     /// Longest stop text, because that much text may have to be held back.
-    pub const STOP_BYTES_MAX: usize = 4096;
+    pub(crate) const STOP_BYTES_MAX: usize = 4096;
 }
 
 impl Default for SamplingOptions {

@@ -54,9 +54,10 @@ pub(crate) fn limit_buffers(budget_bytes: u64) {
         return;
     };
     // A budget that cannot fit is either never filled, or in huge pages, which the limit does not count.
-    let charged_bytes = match budget_bytes <= budget_bytes_max(limit_bytes) {
-        true => budget_bytes,
-        false => default_budget_bytes(limit_bytes),
+    let charged_bytes = if budget_bytes <= budget_bytes_max(limit_bytes) {
+        budget_bytes
+    } else {
+        default_budget_bytes(limit_bytes)
     };
     let spare_bytes = limit_bytes - charged_bytes;
     buffer_limit::set(spare_bytes, budget_bytes);

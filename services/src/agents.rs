@@ -17,8 +17,12 @@ mod prompt;
 use serde::Serialize;
 
 pub use crate::analysis::OutputLanguage;
-pub use catalogue::{AGENTS, AREAS};
-pub use prompt::{AgentError, INPUT_CHARACTERS_MAX, Prompt, prompt, prompt_in};
+pub use catalogue::AGENTS;
+#[cfg(test)]
+pub(crate) use catalogue::AREAS;
+#[cfg(test)]
+pub(crate) use prompt::INPUT_CHARACTERS_MAX;
+pub use prompt::{AgentError, Prompt, prompt, prompt_in};
 
 /// A business agent in the catalogue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

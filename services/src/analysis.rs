@@ -39,28 +39,27 @@ mod wording;
 mod work;
 
 pub use copies::{Containment, containment};
-pub use fingerprint::{BANDS, Fingerprint};
+pub use fingerprint::Fingerprint;
 pub use label::named_label;
 pub use language::Language;
 pub(crate) use language::language_tag;
 pub use message::OutputLanguage;
-pub use minhash::{Estimate, SIGNATURE_LEN, Signature};
 pub use quality::{Rating, Suggestion};
 pub use readability::{Level, Readability};
-pub use report::{
-    Analysis, Options, QualityReport, REPEATED_MAX, THRESHOLD_DEFAULT, analyze, quality,
-};
+pub use report::{Analysis, Options, QualityReport, THRESHOLD_DEFAULT, analyze, quality};
 pub use restore::restored;
-pub use shingle::{SHINGLE_WORDS_DEFAULT, SHINGLE_WORDS_MAX, Width};
-pub use similarity::{COMMON_WORDS_MAX, CommonWord, EXACT_SHINGLES_MAX, Similarity, similarity};
-pub use text::{AnalysisError, TEXT_CHARACTERS_MAX, TEXT_CHARACTERS_MIN, Text};
+pub use shingle::Width;
+pub use similarity::{CommonWord, Similarity, similarity};
+pub(crate) use text::TEXT_CHARACTERS_MAX;
+pub use text::{AnalysisError, TEXT_CHARACTERS_MIN, Text};
 pub(crate) use vocabulary::unaccented;
 pub use wording::{Comparison, Wording};
 pub use work::Work;
 
 /// The most steps that [`analyze`] or [`quality()`] takes per byte of text: about ten passes, hash table probes, and lookups in six
 /// word lists.
-pub const STEPS_PER_BYTE_MAX: u64 = 64;
+#[cfg(test)]
+pub(crate) const STEPS_PER_BYTE_MAX: u64 = 64;
 
 #[cfg(test)]
 mod tests;

@@ -46,18 +46,20 @@ mod xml;
 use serde::{Deserialize, Serialize};
 
 pub use block::{Align, Block, Span, Table, TextStyle};
+#[cfg(test)]
+pub(crate) use document::CONTENT_BYTES_MAX;
+#[cfg(test)]
+pub(crate) use document::TITLE_CHARACTERS_MAX;
 pub use document::{
-    Branding, CONTENT_BYTES_MAX, Colour, Document, DocumentType, METADATA_MAX, NAME_CHARACTERS_MAX,
-    SECTIONS_MAX, Section, SectionSource, Source, TITLE_CHARACTERS_MAX, VALUE_CHARACTERS_MAX,
+    Branding, Document, DocumentType, SECTIONS_MAX, Section, SectionSource, Source,
 };
 pub use error::ExportError;
 pub use file_format::FileFormat;
 pub use locale::Locale;
 pub use loss::warnings;
 pub(crate) use parse::escape_literal_signs;
-pub use pdf::PAGES_MAX;
+pub(crate) use pdf::PAGES_MAX;
 pub use score::{Fault, Scores, blocks, validate};
-pub use stamp::Stamp;
 
 /// An output format of running text; [`FileFormat`] adds slides and sheets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -95,9 +97,6 @@ impl Format {
     ];
 
     /// Parses a format name, ignoring case; `md` and `text` are also accepted.
-    ///
-    /// # Errors
-    /// [`ExportError::UnknownFormat`].
     pub fn parse(name: &str) -> Result<Self, ExportError> {
         let lower = name.to_ascii_lowercase();
         let named = Self::ALL
@@ -172,9 +171,6 @@ pub fn ascii_file_name(name: &str) -> String {
 }
 
 /// Writes a document. Equal documents give equal bytes. [`warnings`] lists what the file lacks.
-///
-/// # Errors
-/// As [`FileFormat::render`].
 pub fn render(document: &Document, format: Format) -> Result<File, ExportError> {
     FileFormat::Text(format).render(document)
 }

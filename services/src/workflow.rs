@@ -39,18 +39,14 @@ mod run;
 mod transition;
 mod warnings;
 
-pub use check::{
-    DEFINITION_BYTES_MAX, Problems, RETRIES_MAX, ROUNDS_MAX, STEPS_MAX, StepType, TIMEOUT_S_MAX,
-    Workflow,
-};
-pub use definition::{Condition, Definition, RETRIES_DEFAULT, StepSource, TIMEOUT_S_DEFAULT};
-pub use expression::{EXPRESSION_BYTES_MAX, RESULT_BYTES_MAX, Resolved};
+pub use check::{Problems, RETRIES_MAX, ROUNDS_MAX, STEPS_MAX, StepType, Workflow};
+pub use definition::{Condition, Definition, StepSource};
+#[cfg(test)]
+pub(crate) use expression::RESULT_BYTES_MAX;
+pub use expression::Resolved;
 pub use forecast::StepCheck;
 pub use problem::{Problem, ProblemKind};
-pub use run::{
-    BRANCHES_MAX, EXECUTIONS_MAX, Effect, Event, InputsTooLarge, OUTPUTS_BYTES_MAX, Record, Run,
-    RunError, Start, Status,
-};
+pub use run::{Effect, Event, InputsTooLarge, Record, Run, RunError, Start, Status};
 
 #[cfg(test)]
 mod tests;

@@ -81,9 +81,6 @@ pub struct BootId(u128);
 
 impl BootId {
     /// Draws the id of a new incarnation.
-    ///
-    /// # Errors
-    /// As [`Entropy::draw`].
     pub fn draw(entropy: &Entropy) -> Result<Self, EntropyError> {
         entropy.draw().map(|bytes| Self(u128::from_le_bytes(bytes)))
     }

@@ -2,6 +2,8 @@
 //!
 //! This crate does no I/O and needs no runtime, so clients can build on it.
 
+#![warn(clippy::indexing_slicing)]
+
 pub mod client;
 mod entropy;
 pub mod frame;

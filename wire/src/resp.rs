@@ -3,5 +3,5 @@
 mod parse;
 mod reply;
 
-pub use parse::{ARGUMENTS_MAX, Frame, ParseError, Parser, integer};
+pub use parse::{Frame, ParseError, Parser, integer};
 pub use reply::{Output, Reply};

@@ -231,10 +231,12 @@ impl Worker {
             chosen = choose(&contract)?;
         }
         let (encoded, Evidence { bound, .. }) = chosen;
-        let reason = match encoded.codec.is_exact() {
-            true => Reason::Contract,
-            false if bound <= contract.output_error_max => Reason::Bound,
-            false => Reason::Promise,
+        let reason = if encoded.codec.is_exact() {
+            Reason::Contract
+        } else if bound <= contract.output_error_max {
+            Reason::Bound
+        } else {
+            Reason::Promise
         };
         Ok((encoded, reason))
     }

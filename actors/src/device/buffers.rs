@@ -62,9 +62,10 @@ impl BufferPool {
     /// # Errors
     /// If the system refuses the memory.
     pub fn take(&self, len: usize) -> io::Result<Buffer> {
-        let capacity = match len < STEP_BYTES {
-            true => len.next_power_of_two().max(64 << 10),
-            false => len.next_multiple_of(STEP_BYTES),
+        let capacity = if len < STEP_BYTES {
+            len.next_power_of_two().max(64 << 10)
+        } else {
+            len.next_multiple_of(STEP_BYTES)
         };
         let mut idle = self.0.lock();
         let fits = |it: &Pages| (capacity..=2 * capacity).contains(&it.capacity());

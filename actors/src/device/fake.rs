@@ -15,7 +15,7 @@ const FAKE_PAGE_BYTES: u64 = 4096;
 
 /// A device that allocates on the heap and can inject failures.
 #[derive(Clone, Debug, Default)]
-pub struct FakeDevice {
+pub(crate) struct FakeDevice {
     faults: Arc<Faults>,
 }
 
@@ -28,18 +28,18 @@ struct Faults {
 
 impl FakeDevice {
     /// Makes every later `open` fail, or work again.
-    pub fn fail_open(&self, fail: bool) {
+    pub(crate) fn fail_open(&self, fail: bool) {
         self.faults.open.store(fail, Ordering::SeqCst);
     }
 
     /// Makes every later `write` fail, or work again.
-    pub fn fail_write(&self, fail: bool) {
+    pub(crate) fn fail_write(&self, fail: bool) {
         self.faults.write.store(fail, Ordering::SeqCst);
     }
 
     /// How many arena memories the fake device has opened so far.
     #[must_use]
-    pub fn opened(&self) -> u64 {
+    pub(crate) fn opened(&self) -> u64 {
         self.faults.opened.load(Ordering::SeqCst)
     }
 }

@@ -106,9 +106,10 @@ impl Mapping {
 
     /// Enables or disables huge pages for a range; existing ones stay. Returns whether the memory supports them.
     pub(super) fn advise_huge(&self, range: Range<usize>, huge: bool) -> bool {
-        let advice = match huge && !self.is_file {
-            true => Advice::HugePage,
-            false => Advice::NoHugePage,
+        let advice = if huge && !self.is_file {
+            Advice::HugePage
+        } else {
+            Advice::NoHugePage
         };
         let advised = self
             .map
@@ -151,9 +152,10 @@ impl Mapping {
 
     /// Returns whole system pages of a [checked](Self::range) range to the kernel. The caller holds the only claim on them.
     pub(super) fn release(&self, range: Range<usize>) -> io::Result<()> {
-        let advice = match self.is_file {
-            true => UncheckedAdvice::Remove,
-            false => UncheckedAdvice::DontNeed,
+        let advice = if self.is_file {
+            UncheckedAdvice::Remove
+        } else {
+            UncheckedAdvice::DontNeed
         };
         let offset = self.start + range.start;
         // SAFETY: the range is inside the mapping, and no slice over it exists that could see it turn to zeros.

@@ -4,6 +4,7 @@
 //! holds, and `Region`'s claims decide who may access it.
 
 mod buffers;
+#[cfg(test)]
 mod fake;
 mod file;
 mod host;
@@ -20,7 +21,8 @@ use bytes::Bytes;
 use ultrakv_gpu::HostArena;
 
 pub use buffers::{Buffer, BufferPool};
-pub use fake::FakeDevice;
+#[cfg(test)]
+pub(crate) use fake::FakeDevice;
 pub(crate) use file::{FileAppender, FileMemory, allocate};
 pub use host::HostDevice;
 pub(crate) use region::{Claim, Pages, Region};
@@ -99,9 +101,6 @@ pub trait Memory: Send + Sync + fmt::Debug {
 
     /// Lets `fill` write to the `len` bytes at `offset`. `fill` returns how many it wrote, from the start. Devices that can hand out their
     /// memory avoid the copy that this default makes.
-    ///
-    /// # Errors
-    /// As [`Memory::write`].
     fn write_with(
         &self,
         offset: u64,

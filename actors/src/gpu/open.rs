@@ -77,10 +77,7 @@ impl SelectedGpu {
             let opened = opened.map_err(|why| {
                 let problem = problem(&why, format!("{gpu}: {why}"), true);
                 let hint = "in exclusive-process mode only the engine has a context; start MPS, or set the connector's gpu_ipc to false";
-                match self.is_exclusive {
-                    true => GpuProblem { hint, ..problem },
-                    false => problem,
-                }
+                if self.is_exclusive { GpuProblem { hint, ..problem } } else { problem }
             });
             let before =
                 std::mem::replace(&mut *self.problem.lock(), opened.as_ref().err().cloned());

@@ -50,9 +50,6 @@ impl CacheHandle {
     }
 
     /// Leases those of these blocks that are in memory, to inspect or retain them. It does not count as a use.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::get`].
     pub async fn hold(
         &self,
         domain: &Domain,
@@ -69,9 +66,6 @@ impl CacheHandle {
     }
 
     /// As [`CacheHandle::get`], for copying blocks elsewhere: it does not count as a use, and promotes nothing.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::get`].
     pub async fn peek(
         &self,
         domain: &Domain,
@@ -85,9 +79,6 @@ impl CacheHandle {
     }
 
     /// Returns which of these blocks are in any tier of this node. It leases nothing and does not count as a use.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::get`].
     pub async fn contains(
         &self,
         addresses: &[BlockAddress],
@@ -110,9 +101,6 @@ impl CacheHandle {
     }
 
     /// Returns which of these blocks are in host memory. It does not count as a use.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::get`].
     pub async fn are_resident(
         &self,
         addresses: &[BlockAddress],
@@ -128,9 +116,6 @@ impl CacheHandle {
 
     /// As [`CacheHandle::get`], without copying blocks that lie in several extents. Unless `is_use`, the read is not reported to
     /// the eviction policy.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::get`].
     pub async fn lend(
         &self,
         domain: &Domain,
@@ -151,9 +136,6 @@ impl CacheHandle {
     }
 
     /// Counts one use of blocks that will be read in parts, and returns which of them are in host memory.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::get`].
     pub async fn touch(
         &self,
         domain: &Domain,
@@ -166,9 +148,6 @@ impl CacheHandle {
     }
 
     /// As [`CacheHandle::touch`], but promotes nothing to a GPU.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::get`].
     pub async fn count_use(
         &self,
         addresses: &[BlockAddress],
@@ -185,9 +164,6 @@ impl CacheHandle {
     }
 
     /// Like [`CacheHandle::lend`], but reads only blocks in host memory.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::get`].
     pub async fn lend_resident(
         &self,
         domain: &Domain,
@@ -269,9 +245,6 @@ impl CacheHandle {
 
     /// Makes a shard report its blocks to its watcher, paged as in [`CacheHandle::list_blocks`]. This runs within a shard step, so
     /// it stays in order with the watcher's other events.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::list_blocks`].
     pub async fn tell_blocks(
         &self,
         shard: usize,
@@ -345,9 +318,6 @@ impl CacheHandle {
 
     /// Drops these blocks from host memory, in order, and returns those that it dropped. Like a policy, it skips blocks that are
     /// hard-pinned, leased or have successors. Copies in other tiers stay.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::remove`].
     pub async fn evict_chosen(
         &self,
         keys: &[BlockKey],

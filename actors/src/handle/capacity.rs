@@ -22,9 +22,6 @@ impl CacheHandle {
     }
 
     /// Returns the number of a block's children in host memory. Unlike [`Self::describe`], it never waits for a disk.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::capacity`].
     pub async fn children(&self, key: BlockKey, deadline: Deadline) -> Result<u32, RequestError> {
         let found = self.call_block_shard(key, deadline, ShardMsg::Describe);
         Ok(found.await?.map_or(0, |(_, children)| children))
@@ -32,9 +29,6 @@ impl CacheHandle {
 
     /// Returns a block's position in its chain, if any tier holds it, and the number of its children in host memory. It does not
     /// count as a use.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::capacity`].
     pub async fn describe(
         &self,
         key: BlockKey,

@@ -189,9 +189,10 @@ impl CacheHandle {
             return;
         };
         for put in &puts {
-            match is_use {
-                true => tier.disk.store().touch(&put.address.key),
-                false => tier.disk.store().refresh(&put.address.key),
+            if is_use {
+                tier.disk.store().touch(&put.address.key)
+            } else {
+                tier.disk.store().refresh(&put.address.key)
             }
         }
         let Ok(permit) = Arc::clone(&tier.promotions).try_acquire_owned() else {

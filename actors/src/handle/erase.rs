@@ -35,10 +35,7 @@ impl CacheHandle {
     }
 
     /// As [`CacheHandle::remove`], for a caller that does not know their domains.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::remove`].
-    pub async fn remove_anywhere(
+    pub(crate) async fn remove_anywhere(
         &self,
         addresses: &[BlockAddress],
         deadline: Deadline,
@@ -64,9 +61,6 @@ impl CacheHandle {
 
     /// Makes blocks unreadable in every tier without waiting for a disk, and returns how many there were. They could return after a
     /// restart until [`crate::Disk::erase`] has succeeded.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::remove`].
     pub async fn forget(
         &self,
         keys: Vec<BlockKey>,
@@ -76,9 +70,6 @@ impl CacheHandle {
     }
 
     /// As [`CacheHandle::forget`], with the blocks' domain if that is known.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::remove`].
     pub async fn forget_in(
         &self,
         domain: Option<DomainTag>,
@@ -128,30 +119,7 @@ impl CacheHandle {
         Ok(count)
     }
 
-    /// The first half of an erasure: makes its blocks unreadable in every tier, without writing to a disk.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::erase_where`].
-    pub async fn forget_all(&self, deletion: &Deletion) -> Result<usize, RequestError> {
-        Ok(self.forget_listing(deletion).await?.len())
-    }
-
-    /// As [`CacheHandle::forget_all`], but returns the blocks' keys.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::erase_where`].
-    pub async fn forget_listing(&self, deletion: &Deletion) -> Result<Vec<BlockKey>, RequestError> {
-        let deletions: Arc<[Deletion]> = Arc::new([deletion.clone()]);
-        let selection = select(Arc::clone(&deletions), BTreeSet::new());
-        let keys = self.forget_when_loaded(selection).await?;
-        self.release_deleted(deletions).await;
-        Ok(keys)
-    }
-
     /// Makes an arena's blocks unreadable in every tier, and returns their number.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::erase_where`].
     pub async fn forget_arena(&self, arena: ArenaId) -> Result<usize, RequestError> {
         let domain = self.disk().and_then(|disk| disk.domain_of(arena));
         let deletions = domain.into_iter().map(Deletion::Domain).collect();
@@ -161,9 +129,6 @@ impl CacheHandle {
 
     /// Makes the blocks of these deletions unreadable without waiting for any store, and returns their keys. It leaves the disk tier
     /// alone unless `with_disk`, for which that must have read its indexes.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::erase_where`].
     pub async fn forget_deleted(
         &self,
         deletions: Arc<[Deletion]>,
@@ -224,17 +189,11 @@ impl CacheHandle {
     }
 
     /// The second half of an erasure: removes the bytes of forgotten blocks from the files and from free pages.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::erase_where`].
     pub async fn scrub(&self, deletion: &Deletion) -> Result<(), RequestError> {
         self.scrub_deleted(slice::from_ref(deletion)).await
     }
 
     /// As [`CacheHandle::scrub`], for several deletions at once.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::erase_where`].
     pub async fn scrub_deleted(&self, deletions: &[Deletion]) -> Result<(), RequestError> {
         for store in Store::all(self) {
             store.scrub(deletions).await?;

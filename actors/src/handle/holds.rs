@@ -11,9 +11,6 @@ use crate::{Domain, RequestError};
 impl CacheHandle {
     /// Counts a use of blocks that an engine had in its own cache, and returns which of them are in any tier. It is no hit of this node,
     /// and promotes nothing.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::get`].
     pub async fn count_engine_hit(
         &self,
         domain: &Domain,
@@ -34,9 +31,6 @@ impl CacheHandle {
     }
 
     /// Records that a turn resumes at a block, so that these earlier attachments of its chain may be evicted first.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::get`].
     pub async fn replace_checkpoints(
         &self,
         resumed: BlockKey,
@@ -48,9 +42,6 @@ impl CacheHandle {
     }
 
     /// Records how much of a chain an engine holds. Returns the chain's length up to its last block in host memory.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::get`].
     pub async fn hold_chain(&self, hold: Hold, deadline: Deadline) -> Result<usize, RequestError> {
         self.call_block_shard(hold, deadline, ShardMsg::Hold).await
     }

@@ -180,9 +180,10 @@ impl CacheHandle {
     /// Returns the condition for storing a block that is useless without `ancestor`: none if the block is pinned, or if there is a disk
     /// tier, where an evicted ancestor leaves no gap.
     fn after(&self, ancestor: BlockKey, put: &BlockPut) -> Condition {
-        match put.pin == Pin::None && self.disk().is_none() {
-            true => Condition::After(ancestor),
-            false => Condition::None,
+        if put.pin == Pin::None && self.disk().is_none() {
+            Condition::After(ancestor)
+        } else {
+            Condition::None
         }
     }
 

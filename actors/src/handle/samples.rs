@@ -10,9 +10,6 @@ use crate::shard::{ShardMsg, Unhashed, is_intact};
 
 impl CacheHandle {
     /// Returns the samples of the blocks in host memory that have these keys and checksums, and queues them for [`Self::hash_loaded`].
-    ///
-    /// # Errors
-    /// As [`CacheHandle::get`].
     pub async fn samples(
         &self,
         blocks: Vec<(BlockKey, u64)>,
@@ -24,9 +21,6 @@ impl CacheHandle {
 
     /// Hashes the next queued blocks in full, about `bytes_max` and at most `blocks_max`, and removes the damaged ones. Returns the
     /// length of each.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::get`].
     pub async fn hash_loaded(
         &self,
         bytes_max: u64,

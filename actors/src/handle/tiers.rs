@@ -114,9 +114,6 @@ impl CacheHandle {
     }
 
     /// Copies a block from the disk or a GPU to its host shard, and returns whether either has it.
-    ///
-    /// # Errors
-    /// As [`CacheHandle::get`].
     #[boxed]
     pub async fn bring_to_host(
         &self,

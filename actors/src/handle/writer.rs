@@ -94,7 +94,7 @@ impl BlockWriter {
     ///
     /// # Errors
     /// When the device fails; the block cannot be stored then.
-    pub fn write_with(
+    pub(crate) fn write_with(
         &mut self,
         mut fill: impl FnMut(&mut [u8]) -> usize,
     ) -> Result<(), TierError> {
@@ -106,9 +106,6 @@ impl BlockWriter {
     }
 
     /// As [`Self::write_with`], for a `fill` that adds what it writes to the block's checksum, as [`Checksum::copy`] does.
-    ///
-    /// # Errors
-    /// As [`Self::write_with`].
     pub fn copy_with(
         &mut self,
         mut fill: impl FnMut(&mut [u8], &mut Checksum) -> usize,

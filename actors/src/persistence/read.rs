@@ -82,7 +82,7 @@ impl AsRef<[u8]> for Buffer {
 impl Disk {
     /// Counts a use of a load's blocks that are not in memory, before any is read. A chain's end is its oldest part on disk, which the
     /// promotion of its start would otherwise displace.
-    pub fn begin_load(&self, addresses: &[BlockAddress], is_resident: &[bool]) {
+    pub(crate) fn begin_load(&self, addresses: &[BlockAddress], is_resident: &[bool]) {
         let absent = addresses.iter().zip(is_resident).filter(|(_, is)| !**is);
         absent.for_each(|(address, _)| self.store().touch(&address.key));
     }

@@ -19,7 +19,7 @@ use crate::{BlockWatcher, Entropy};
 pub use split::split;
 
 /// The minimum budget per shard when the shard count is `auto`.
-pub const SHARD_BYTES_MIN: u64 = 64 << 20;
+pub(crate) const SHARD_BYTES_MIN: u64 = 64 << 20;
 
 /// The most shards when their count is `auto`. Each has its own replication frames, and a record in the metadata.
 const AUTO_SHARDS_MAX: u64 = 16;
@@ -40,7 +40,7 @@ const DEMOTION_PER_MILLE_MAX: u64 = 60;
 
 /// The factor by which a node's budget may grow over its initial size. Arenas cannot be resized, so they reserve this much, which
 /// costs only address space.
-pub const GROWTH_MAX: u64 = 2;
+pub(crate) const GROWTH_MAX: u64 = 2;
 
 /// The largest block that a node stores if its budget is at least four times that.
 pub const BLOCK_BYTES_MAX: u64 = 256 << 20;
@@ -205,9 +205,6 @@ impl NodePlan {
     }
 
     /// Builds the plan from the settings, for an unknown block size.
-    ///
-    /// # Errors
-    /// As [`NodePlan::for_blocks`].
     pub fn from_settings(settings: &CacheSettings) -> Result<Self, UnknownPolicy> {
         Self::for_blocks(settings, 0)
     }

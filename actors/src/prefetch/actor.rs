@@ -162,9 +162,10 @@ impl PrefetchActor {
     ) {
         let now = self.clock.now();
         let mut effects = std::mem::take(&mut state.effects);
-        let ahead = match self.port.reads_ahead.load(Ordering::Relaxed) {
-            true => self.plan.config.read_ahead_blocks_max,
-            false => 0,
+        let ahead = if self.port.reads_ahead.load(Ordering::Relaxed) {
+            self.plan.config.read_ahead_blocks_max
+        } else {
+            0
         };
         state.prefetcher.set_read_ahead_blocks_max(ahead);
         state.prefetcher.handle(event, now, &mut effects);

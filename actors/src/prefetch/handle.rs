@@ -164,9 +164,6 @@ impl PrefetchHandle {
     }
 
     /// Reports that a client listed these blocks in chain order.
-    ///
-    /// # Errors
-    /// As [`PrefetchHandle::arrived`].
     pub fn listed(&self, domain: &Domain, chain: &[BlockAddress]) -> Result<(), RequestError> {
         if chain.len() < 2 || !self.is_connected() || !self.reads_ahead() {
             return Ok(());
@@ -184,9 +181,6 @@ impl PrefetchHandle {
     }
 
     /// Reports the blocks that a request needs, and where each was found.
-    ///
-    /// # Errors
-    /// As [`PrefetchHandle::arrived`].
     pub fn demanded(
         &self,
         domain: &Domain,
@@ -205,9 +199,6 @@ impl PrefetchHandle {
     }
 
     /// Reports that computing `tokens` tokens after a prefix of `before` tokens took `elapsed_us` microseconds.
-    ///
-    /// # Errors
-    /// As [`PrefetchHandle::arrived`].
     pub fn computed(&self, tokens: u32, before: u64, elapsed_us: u64) -> Result<(), RequestError> {
         let event = PrefetchEvent::Computed {
             tokens,
@@ -218,9 +209,6 @@ impl PrefetchHandle {
     }
 
     /// Reports a client's hint about its session.
-    ///
-    /// # Errors
-    /// As [`PrefetchHandle::arrived`].
     pub fn hinted(
         &self,
         domain: &Domain,

@@ -79,7 +79,7 @@ impl PrefetchReport {
 
     /// Returns the report of one prefetch source (arrival, read-ahead or session).
     #[must_use]
-    pub const fn of_source(&self, source: Source) -> &SourceReport {
+    pub(crate) const fn of_source(&self, source: Source) -> &SourceReport {
         match source {
             Source::Arrival => &self.arrival,
             Source::ReadAhead => &self.read_ahead,

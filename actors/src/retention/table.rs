@@ -83,9 +83,10 @@ impl Run {
     }
 
     pub(super) fn expiry_of(&self, promise: &Promise) -> u64 {
-        match promise.is_pinned {
-            true => u64::MAX,
-            false => self.used_unix_ms.saturating_add(promise.prompt.ttl_ms),
+        if promise.is_pinned {
+            u64::MAX
+        } else {
+            self.used_unix_ms.saturating_add(promise.prompt.ttl_ms)
         }
     }
 

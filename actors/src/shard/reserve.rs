@@ -123,9 +123,10 @@ fn try_admit(
             Condition::OnDisk(..) => {}
         }
     }
-    let mode = state.set_demotion(match may_wait {
-        true => Demotion::Always,
-        false => Demotion::Background,
+    let mode = state.set_demotion(if may_wait {
+        Demotion::Always
+    } else {
+        Demotion::Background
     });
     let reserved = reserve(state, |ticket| Event::Reserve { ticket, block });
     let is_demoting = mode == Demotion::Always && state.shard.demoting_bytes() > 0;

@@ -118,12 +118,13 @@ impl ShardState {
             .entries
             .reserved_bytes
             .load(Ordering::Relaxed);
-        match self.holds_blocks() {
-            true => self.budget,
-            false => Budget {
+        if self.holds_blocks() {
+            self.budget
+        } else {
+            Budget {
                 bytes_max: reserved,
                 ..self.budget
-            },
+            }
         }
     }
 

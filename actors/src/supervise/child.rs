@@ -9,7 +9,7 @@ use ractor::{Actor, ActorCell, ActorProcessingErr};
 use crate::BootId;
 
 /// Starts one incarnation of an actor under a supervisor.
-pub type StartChild = Arc<
+pub(crate) type StartChild = Arc<
     dyn Fn(ActorCell, BootId) -> BoxFuture<'static, Result<ActorCell, ActorProcessingErr>>
         + Send
         + Sync,

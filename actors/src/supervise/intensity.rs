@@ -5,16 +5,16 @@ use std::collections::VecDeque;
 use crate::clock::Now;
 
 /// The default limit on restarts within [`RESTART_WINDOW_MS`].
-pub const RESTARTS_MAX: usize = 10;
+pub(crate) const RESTARTS_MAX: usize = 10;
 /// The default restart window. Ten restarts in ten seconds indicate a fault that restarting does not fix.
-pub const RESTART_WINDOW_MS: u64 = 10_000;
+pub(crate) const RESTART_WINDOW_MS: u64 = 10_000;
 /// The factor by which the root supervisor's restart window is longer. The root restarts branches, which fail only after their own restarts
 /// and backoffs, so with the normal window a persistent fault would never reach the root's limit.
 const ROOT_WINDOWS: u64 = 6;
 /// The wait before the second restart within a window; the first one is immediate.
-pub const RESTART_BACKOFF_MS: u64 = 10;
+pub(crate) const RESTART_BACKOFF_MS: u64 = 10;
 /// The longest wait before a restart.
-pub const RESTART_BACKOFF_MS_MAX: u64 = 500;
+pub(crate) const RESTART_BACKOFF_MS_MAX: u64 = 500;
 
 /// A supervisor's restart limit and maximum backoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

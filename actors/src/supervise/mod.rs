@@ -12,10 +12,8 @@ mod worker;
 #[cfg(test)]
 mod tests;
 
-pub use child::{ChildSpec, StartChild};
-pub use intensity::{
-    RESTART_BACKOFF_MS, RESTART_BACKOFF_MS_MAX, RESTART_WINDOW_MS, RESTARTS_MAX, RestartLimit,
-};
+pub use child::ChildSpec;
+pub use intensity::RestartLimit;
 pub(crate) use supervisor::{Supervisor, SupervisorArgs, SupervisorContext, SupervisorMsg};
 pub(crate) use tree::Tree;
 pub use tree::{ActorInfo, ActorState};

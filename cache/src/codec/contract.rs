@@ -20,7 +20,7 @@ use crate::policy::rng::SplitMix64;
 /// Safety factor for the part of the error that keys cause. Probes only see attention weights shift within the block, while queries
 /// over a whole sequence also see them shift between blocks. The codec lab measures a factor of up to 1.9 for keys, and 1 for
 /// values.
-pub const KEY_MARGIN: f32 = 2.0;
+pub(crate) const KEY_MARGIN: f32 = 2.0;
 
 /// The number of probe queries per attention head. Errors are summed over all heads of a layer, so a few per head are enough.
 const PROBES: usize = 8;

@@ -1,5 +1,7 @@
 //! A bounds-checked cursor that reads from the front of a byte slice.
 
+#![warn(clippy::indexing_slicing)]
+
 use super::decode::DecodeError;
 
 /// A reader over the unread bytes of an encoded payload.

@@ -1,12 +1,13 @@
 //! Decodes a payload, layer by layer, into the caller's buffer. The input is untrusted: arbitrary bytes must not cause a panic.
 
+#![warn(clippy::indexing_slicing)]
+
 use thiserror::Error;
 
 use super::cursor::Cursor;
 use super::element::{Bf16, Element, F16, F32};
-use super::encode::{EncodeError, Encoded, Encoder, RawBlock};
 use super::fp8::Fp8;
-use super::frame::{Frame, FrameError};
+use super::frame::Frame;
 use super::isa::Isa;
 use super::planes::Unpack;
 use super::scratch::Scratch;
@@ -78,7 +79,7 @@ impl Decoder {
     ///
     /// # Errors
     /// [`DecodeError`] when the body is damaged; the contents of `plain` are then unspecified.
-    pub fn decode_layer(
+    pub(crate) fn decode_layer(
         &mut self,
         frame: &Frame,
         body: &[u8],
@@ -137,36 +138,6 @@ impl Decoder {
         }
         Ok(())
     }
-
-    /// Re-encodes a framed payload with the codec `to`, replacing the contents of `out`. An exact payload may use any codec. A
-    /// lossy one may only use a coarser codec, and the error bounds add up.
-    ///
-    /// # Errors
-    /// [`RecodeError`] if the payload is damaged, or is lossy and `to` is not coarser.
-    pub fn recode(
-        &mut self,
-        encoder: &mut Encoder,
-        payload: &[u8],
-        to: Codec,
-        out: &mut Vec<u8>,
-    ) -> Result<Encoded, RecodeError> {
-        let frame = Frame::parse(payload)?;
-        if !frame.codec.may_become(to) {
-            return Err(RecodeError::Encode(EncodeError::Upwards { codec: to }));
-        }
-        let bytes = usize::try_from(frame.plain_bytes).map_err(|_| DecodeError::Output)?;
-        let mut plain = vec![0; bytes];
-        self.decode(&frame, payload, &mut plain)?;
-        let block = RawBlock {
-            layout: frame.layout,
-            tokens: frame.tokens,
-            exact_tokens: frame.exact_tokens,
-            plain: &plain,
-            generation: frame.generation,
-            error_max: frame.error_max,
-        };
-        Ok(encoder.encode(to, &block, out)?)
-    }
 }
 
 /// Why an encoded payload cannot be decoded.
@@ -220,18 +191,4 @@ impl DecodeError {
             Self::Stream => "decode_stream",
         }
     }
-}
-
-/// Why a payload cannot be encoded again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum RecodeError {
-    /// The payload has no valid frame.
-    #[error(transparent)]
-    Frame(#[from] FrameError),
-    /// The payload is damaged.
-    #[error(transparent)]
-    Decode(#[from] DecodeError),
-    /// The block cannot be encoded with the target codec.
-    #[error(transparent)]
-    Encode(#[from] EncodeError),
 }

@@ -7,6 +7,8 @@
 //! A raw payload has no frame. Bodies are contiguous, so a reader that has the header, the table and the first bodies can decode
 //! the first layers.
 
+#![warn(clippy::indexing_slicing)]
+
 use std::ops::Range;
 
 use thiserror::Error;
@@ -18,10 +20,10 @@ use super::shape::{Shape, TENSOR_BYTES_MAX};
 use crate::layout::{BlockKind, BlockLayout};
 
 /// Bytes of a frame's header.
-pub const FRAME_HEADER_BYTES: usize = 40;
+pub(crate) const FRAME_HEADER_BYTES: usize = 40;
 
 /// Bytes of one row of the table of layers.
-pub const LAYER_ROW_BYTES: usize = 20;
+pub(crate) const LAYER_ROW_BYTES: usize = 20;
 
 /// Bytes of the frame's header that its checksum covers, besides the rows of the layer table.
 const COVERED_BYTES: usize = 32;
@@ -281,7 +283,8 @@ impl Frame {
     }
 
     /// Whether `plain` matches the checksum of this layer's original data. Always false for lossy codecs, which store no such checksum.
-    pub fn verify_plain(&self, layer: usize, plain: &[u8]) -> bool {
+    #[cfg(test)]
+    pub(crate) fn verify_plain(&self, layer: usize, plain: &[u8]) -> bool {
         let row = self.rows.get(layer);
         self.codec.is_exact() && row.is_some_and(|row| row.plain_checksum == xxh3_64(plain))
     }

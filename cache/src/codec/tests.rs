@@ -385,6 +385,24 @@ fn a_layer_decodes_before_the_next_one_is_there() {
     }
 }
 
+fn recode(payload: &[u8], to: Codec, out: &mut Vec<u8>) -> Result<Encoded, EncodeError> {
+    let frame = Frame::parse(payload).unwrap();
+    if !frame.codec.may_become(to) {
+        return Err(EncodeError::Upwards { codec: to });
+    }
+    let mut plain = vec![0; frame.plain_bytes.try_into().unwrap()];
+    Decoder::default()
+        .decode(&frame, payload, &mut plain)
+        .unwrap();
+    let block = RawBlock {
+        exact_tokens: frame.exact_tokens,
+        generation: frame.generation,
+        error_max: frame.error_max,
+        ..RawBlock::new(frame.layout, frame.tokens, &plain)
+    };
+    Encoder::default().encode(to, &block, out)
+}
+
 #[test]
 fn a_lossy_block_only_ever_becomes_coarser() {
     let layout = layout(BlockKind::Kv, Dtype::Bf16, (1, 2, 64));
@@ -398,7 +416,7 @@ fn a_lossy_block_only_ever_becomes_coarser() {
     for from in Codec::ALL.into_iter().skip(1) {
         for to in Codec::ALL {
             let first = encoder.encode(from, &block, &mut payload).unwrap();
-            let outcome = decoder.recode(&mut encoder, &payload, to, &mut next);
+            let outcome = recode(&payload, to, &mut next);
             assert_eq!(
                 outcome.is_ok(),
                 from.is_exact() || (!to.is_exact() && to > from),

@@ -26,7 +26,7 @@ impl Forest {
     ///
     /// Follows paths from the front: one lookup to enter a path, then its members by id, which are consecutive if they were stored
     /// together. If they are not, or there are many paths, the rest is a binary search.
-    pub fn match_where(
+    pub(crate) fn match_where(
         &self,
         keys: &[BlockKey],
         live: impl Fn(BlockId) -> bool,

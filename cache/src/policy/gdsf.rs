@@ -45,7 +45,7 @@ impl Record {
 
 /// The GDSF (Greedy-Dual-Size-Frequency) eviction policy.
 #[derive(Debug, Default)]
-pub struct Gdsf {
+pub(crate) struct Gdsf {
     records: Slab<Record>,
     normal: BTreeSet<(u64, u64, u32)>,
     last: BTreeSet<(u64, u64, u32)>,
@@ -55,7 +55,7 @@ pub struct Gdsf {
 
 impl Gdsf {
     /// Creates an empty policy.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::default()
     }
 

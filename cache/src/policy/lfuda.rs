@@ -106,7 +106,7 @@ impl Record {
 
 /// The LFUDA eviction policy: least frequently used first, with ageing.
 #[derive(Debug, Default)]
-pub struct Lfuda {
+pub(crate) struct Lfuda {
     records: Slab<Record>,
     by_merit: [BTreeMap<u64, List>; 2],
     age: u64,
@@ -114,12 +114,13 @@ pub struct Lfuda {
 
 impl Lfuda {
     /// Creates an empty policy.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::default()
     }
 
     /// Returns a block's priority: its uses plus one, plus the cache's age at its last use.
-    pub fn merit(&self, id: BlockId) -> u64 {
+    #[cfg(test)]
+    pub(crate) fn merit(&self, id: BlockId) -> u64 {
         self.records[id.0].merit()
     }
 

@@ -34,7 +34,7 @@ const HIGH_SHARE: f64 = 0.01;
 
 /// The LIRS (low inter-reference recency set) eviction policy.
 #[derive(Debug)]
-pub struct Lirs {
+pub(crate) struct Lirs {
     queues: Queues,
     /// Logical time of each block's last use.
     used: Slab<u64>,
@@ -52,7 +52,7 @@ impl Default for Lirs {
 
 impl Lirs {
     /// Creates an empty policy.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             queues: Queues::new(2),
             used: Slab::new(),

@@ -45,7 +45,7 @@ const _: () = assert!(size_of::<Record>() == 12);
 
 /// The MQ (multi-queue) eviction policy.
 #[derive(Debug)]
-pub struct Mq {
+pub(crate) struct Mq {
     queues: Queues,
     records: Slab<Record>,
     ghosts: Ghosts<u32>,
@@ -66,7 +66,7 @@ fn queue_of(uses: u32) -> u8 {
 
 impl Mq {
     /// Creates an empty policy.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             queues: Queues::new(usize::from(QUEUES)),
             records: Slab::new(),

@@ -6,7 +6,7 @@
 
 /// Context length at which a token's attention costs as much as the rest of its computation. For a model of 70 billion parameters
 /// in 80 layers of width 8 192: 2 · 70e9 operations, against 4 · 80 · 8 192 per token attended to.
-pub const EVEN_TOKENS: f32 = 53_000.0;
+pub(crate) const EVEN_TOKENS: f32 = 53_000.0;
 
 /// Returns the cost of recomputing a block, relative to one token at the start of a text.
 ///

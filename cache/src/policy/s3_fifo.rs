@@ -37,7 +37,7 @@ const ROUNDS_MAX: u8 = 3;
 
 /// The S3-FIFO eviction policy.
 #[derive(Debug)]
-pub struct S3Fifo {
+pub(crate) struct S3Fifo {
     /// The small and the main queue. Each block's mark is its use count.
     queues: Queues,
     ghosts: Ghosts<()>,
@@ -51,7 +51,7 @@ impl Default for S3Fifo {
 
 impl S3Fifo {
     /// Creates an empty policy.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             queues: Queues::new(2),
             ghosts: Ghosts::new(),

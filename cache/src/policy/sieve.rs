@@ -23,7 +23,7 @@ const NAMES: &[&str] = &["queue"];
 
 /// The SIEVE eviction policy.
 #[derive(Debug)]
-pub struct Sieve {
+pub(crate) struct Sieve {
     /// The single queue. A block's mark is 1 if it was used since the hand last passed.
     queues: Queues,
     hand: Option<BlockId>,
@@ -37,7 +37,7 @@ impl Default for Sieve {
 
 impl Sieve {
     /// Creates an empty policy.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             queues: Queues::new(1),
             hand: None,

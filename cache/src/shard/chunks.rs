@@ -117,15 +117,14 @@ impl Shard {
         }
     }
 
+    /// Moves the page limit of each part of the shared pool. Chunks that fall behind it are emptied, and those before it no longer are.
     fn move_part_limit(&mut self, former: u32, limit: u32) {
         let chunk_pages = usize::try_from(self.chunk_pages()).unwrap_or(usize::MAX);
         self.regions.change_shared(|pool| pool.set_limit(limit));
-        for start in self
-            .regions
-            .shared()
-            .into_iter()
-            .flat_map(Parts::first_pages)
-        {
+        let Some(pool) = self.regions.shared() else {
+            return;
+        };
+        for start in pool.first_pages() {
             let reopened = start + former..start + limit;
             self.chunks
                 .emptying

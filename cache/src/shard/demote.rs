@@ -173,9 +173,10 @@ impl Shard {
             .max(need.bytes);
         let mut excluded = parent;
         while bytes < goal {
-            let victim = match is_over_quota {
-                true => self.own_victim(arena, excluded),
-                false => self.victim(None, excluded),
+            let victim = if is_over_quota {
+                self.own_victim(arena, excluded)
+            } else {
+                self.victim(None, excluded)
             };
             match victim {
                 Some(victim) => bytes += self.demote(victim).0,

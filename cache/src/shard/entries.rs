@@ -84,9 +84,6 @@ impl EntryTable<'_> {
 
     /// Appends bytes to an entry's value, at the cost of those bytes, and sets its version and expiry time. Does nothing if the key
     /// holds no entry.
-    ///
-    /// # Errors
-    /// As [`Self::put`].
     pub fn append(
         &mut self,
         at: EntryBox,

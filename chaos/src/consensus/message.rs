@@ -111,7 +111,7 @@ pub struct Persisted<C> {
 impl<C> Persisted<C> {
     /// The commands of the member's log after an index, committed or not, with their indices.
     #[must_use]
-    pub fn commands_after(&self, index: u64) -> Vec<(u64, &C)> {
+    pub(crate) fn commands_after(&self, index: u64) -> Vec<(u64, &C)> {
         let skipped = usize::try_from(index).unwrap_or(usize::MAX);
         let entries = (index + 1..).zip(self.log.iter().skip(skipped));
         let commands = entries.map(|(index, entry)| entry.command.as_ref().map(|it| (index, it)));

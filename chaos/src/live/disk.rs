@@ -19,7 +19,7 @@ const PIECE_BYTES: usize = 64 * 1024;
 
 /// A mounted small disk; unmounted when dropped.
 #[derive(Debug)]
-pub struct SmallDisk {
+pub(crate) struct SmallDisk {
     folder: PathBuf,
     bytes_max: u64,
 }
@@ -29,7 +29,7 @@ impl SmallDisk {
     ///
     /// # Errors
     /// When the folder cannot be made or the mount is refused (it needs root).
-    pub fn mount(folder: PathBuf, bytes_max: u64) -> Result<Self> {
+    pub(crate) fn mount(folder: PathBuf, bytes_max: u64) -> Result<Self> {
         reap();
         fs::create_dir_all(&folder).context("the folder to mount on")?;
         let source = format!("{SOURCE}{}", std::process::id());
@@ -41,7 +41,7 @@ impl SmallDisk {
 
     /// The disk's mount point.
     #[must_use]
-    pub fn folder(&self) -> &Path {
+    pub(crate) fn folder(&self) -> &Path {
         &self.folder
     }
 
@@ -49,7 +49,7 @@ impl SmallDisk {
     ///
     /// # Errors
     /// If writing fails for any other reason, or the disk does not become full.
-    pub fn fill(&self) -> Result<u64> {
+    pub(crate) fn fill(&self) -> Result<u64> {
         let mut file = File::create(self.folder.join(BALLAST)).context("the ballast")?;
         let piece = vec![0x5a; PIECE_BYTES];
         let mut written = 0;
@@ -67,7 +67,7 @@ impl SmallDisk {
     ///
     /// # Errors
     /// If the ballast file is missing.
-    pub fn heal(&self) -> Result<()> {
+    pub(crate) fn heal(&self) -> Result<()> {
         fs::remove_file(self.folder.join(BALLAST)).context("removing the ballast")
     }
 }

@@ -295,7 +295,7 @@ fn apply_netem(host: &Host, disorder: Disorder) -> Result<()> {
 
 /// Returns why this kernel cannot use netem, or `None` if it can. Our relays inject the same faults into all traffic between nodes.
 #[must_use]
-pub fn lacks_netem() -> Option<String> {
+pub(crate) fn lacks_netem() -> Option<String> {
     let tried =
         Network::new(1).and_then(|network| apply_netem(network.host(0)?, Disorder::default()));
     tried.err().map(|error| format!("{error:#}"))

@@ -27,7 +27,7 @@ const FAILED: i32 = 1;
 
 /// A fault and its target.
 #[derive(Debug, Clone)]
-pub struct TargetedFault {
+pub(crate) struct TargetedFault {
     /// The kind of fault to inject.
     pub blow: FaultKind,
     /// The targeted node, or the leader if the fault affects all nodes.
@@ -41,7 +41,7 @@ pub struct TargetedFault {
 }
 
 /// Callbacks for the phases of a fault, used to measure its effect.
-pub trait FaultObserver {
+pub(crate) trait FaultObserver {
     /// Called just before the fault begins.
     fn begin(&mut self);
     /// Waits until the fault has lasted long enough.
@@ -58,7 +58,7 @@ impl TargetedFault {
     ///
     /// # Errors
     /// If the cluster does not report its leader and slot owners.
-    pub fn take(cluster: &TestCluster, kind: FaultKind, rng: &mut Rng) -> Result<Self> {
+    pub(crate) fn take(cluster: &TestCluster, kind: FaultKind, rng: &mut Rng) -> Result<Self> {
         let before = cluster.any_view()?;
         let leader = cluster.leader()?;
         let running = cluster.running();
@@ -111,7 +111,7 @@ impl TargetedFault {
 
     /// Whether the fault causes a failover, and so lasts until that is complete.
     #[must_use]
-    pub fn is_failover(&self) -> bool {
+    pub(crate) fn is_failover(&self) -> bool {
         matches!(self.kind(), FaultKind::Kill(_) | FaultKind::Wipe(_))
     }
 
@@ -119,7 +119,11 @@ impl TargetedFault {
     ///
     /// # Errors
     /// If the fault had no effect, or a tool fails.
-    pub fn deal(&self, testbed: &mut Testbed, observer: &mut dyn FaultObserver) -> Result<String> {
+    pub(crate) fn deal(
+        &self,
+        testbed: &mut Testbed,
+        observer: &mut dyn FaultObserver,
+    ) -> Result<String> {
         match self.kind() {
             FaultKind::Kill(_) => self.kill(testbed, observer),
             FaultKind::Wipe(_) => self.wipe(testbed, observer),

@@ -31,7 +31,7 @@ pub trait Traffic: Sync {
 
 /// Traffic through the HTTP listener of one node.
 #[derive(Debug, Clone)]
-pub struct HttpTraffic {
+pub(crate) struct HttpTraffic {
     /// The HTTP client for the node under test.
     pub client: HttpClient,
     /// The run's seed, which makes its names and contents differ from every other run's.
@@ -240,7 +240,7 @@ fn touch_block(load: Load, name: &str, target: &dyn Traffic, record: &Recorder) 
 ///
 /// # Errors
 /// If the bytes differ from those that this name has in this run.
-pub fn read_block(
+pub(crate) fn read_block(
     seed: u64,
     name: &str,
     length: usize,

@@ -22,11 +22,11 @@ use ultrakv_tests::endpoint::NodeEndpoint;
 use super::shell::run;
 
 /// The maximum number of hosts in a network: one octet of the address numbers them.
-pub const HOSTS_MAX: u8 = 100;
+pub(crate) const HOSTS_MAX: u8 = 100;
 /// The prefix of the tests' network namespaces; [`reap`] ignores all others.
 const PREFIX: &str = "ukv-";
 /// The network interface of a host, inside its namespace.
-pub const INTERFACE: &str = "uplink";
+pub(crate) const INTERFACE: &str = "uplink";
 /// The maximum number of attempts to find a subnet that no route of the machine covers.
 const SUBNET_TRIES_MAX: u32 = 64;
 
@@ -87,10 +87,7 @@ impl Host {
     }
 
     /// Like [`Host::run`], but passes `input` on standard input.
-    ///
-    /// # Errors
-    /// As [`Host::run`].
-    pub fn fed(&self, program: &str, arguments: &[&str], input: &str) -> Result<String> {
+    pub(crate) fn fed(&self, program: &str, arguments: &[&str], input: &str) -> Result<String> {
         let mut all = vec!["netns", "exec", self.namespace.as_str(), program];
         all.extend_from_slice(arguments);
         super::shell::run_with_input("ip", &all, input)
@@ -157,7 +154,8 @@ impl Network {
 
     /// The address under which hosts reach this process.
     #[must_use]
-    pub fn own_address(&self) -> Ipv4Addr {
+    #[cfg(test)]
+    pub(crate) fn own_address(&self) -> Ipv4Addr {
         self.own
     }
 

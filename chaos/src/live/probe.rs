@@ -48,14 +48,14 @@ impl Timeline {
 /// Measures the scheduling delay of client threads on this machine. Client latencies include that delay, as a user's would; it is
 /// reported beside them and never subtracted.
 #[derive(Debug, Default)]
-pub struct SchedulingMonitor {
+pub(crate) struct SchedulingMonitor {
     /// The due time and the delay of each late wake-up.
     late: Mutex<Vec<(Us, Us)>>,
 }
 
 impl SchedulingMonitor {
     /// Samples the scheduling delay until `stop` is set.
-    pub fn run(&self, timeline: Timeline, stop: &AtomicBool) {
+    pub(crate) fn run(&self, timeline: Timeline, stop: &AtomicBool) {
         let pause = Us::try_from(SAMPLE_INTERVAL.as_micros()).unwrap_or(Us::MAX);
         while !stop.load(Ordering::Relaxed) {
             let due = timeline.now().saturating_add(pause);
@@ -69,7 +69,7 @@ impl SchedulingMonitor {
 
     /// Returns the longest scheduling delay among the wake-ups that were due in this period.
     #[must_use]
-    pub fn latest_ms(&self, from: Us, until: Us) -> u64 {
+    pub(crate) fn latest_ms(&self, from: Us, until: Us) -> u64 {
         let late = self.late.lock();
         let within = late.iter().filter(|(due, _)| (from..=until).contains(due));
         within.map(|(_, late)| late / 1_000).max().unwrap_or(0)
@@ -89,7 +89,7 @@ pub enum ProbeRequest {
 
 /// One probe request and its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ProbeSample {
+pub(crate) struct ProbeSample {
     /// The index of the node that the request was sent to.
     pub node: usize,
     /// The request that the probe made.
@@ -237,7 +237,7 @@ pub struct Outage {
 impl ProbeSamples {
     /// Whether each of these requests has succeeded at its node in an attempt that began at `from` or later.
     #[must_use]
-    pub fn all_since(&self, requests: &[(usize, ProbeRequest)], from: Us) -> bool {
+    pub(crate) fn all_since(&self, requests: &[(usize, ProbeRequest)], from: Us) -> bool {
         let seen = self.seen.lock();
         requests.iter().all(|(node, request)| {
             let mut newest_first = seen.iter().rev();
@@ -292,7 +292,7 @@ impl ProbeSamples {
     /// from the first attempt (or `from`, if later) to the next success, however late that is. This suits probes that rotate over
     /// many requests. Returns `None` if a request was never sent or did not succeed again.
     #[must_use]
-    pub fn longest_wait_ms(
+    pub(crate) fn longest_wait_ms(
         &self,
         requests: &[(usize, ProbeRequest)],
         from: Us,

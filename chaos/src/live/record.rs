@@ -61,7 +61,7 @@ impl Recorder {
     }
 
     /// A value that no other write of this run has.
-    pub fn fresh_value(&self) -> u64 {
+    pub(crate) fn fresh_value(&self) -> u64 {
         self.values.fetch_add(1, Ordering::Relaxed)
     }
 

@@ -163,7 +163,7 @@ impl Relay {
     ///
     /// # Errors
     /// If the address cannot be bound.
-    pub fn udp(listen: SocketAddr, target: SocketAddr, seed: u64) -> Result<Self> {
+    pub(crate) fn udp(listen: SocketAddr, target: SocketAddr, seed: u64) -> Result<Self> {
         let (shared, runtime) = parts(seed)?;
         let socket = runtime.block_on(UdpSocket::bind(listen));
         let socket = socket.with_context(|| format!("listening on {listen}"))?;

@@ -86,7 +86,7 @@ pub fn median(values: &[u64]) -> Option<u64> {
 impl Report {
     /// The longest entry outage of each round.
     #[must_use]
-    pub fn entries_ms(&self) -> Vec<u64> {
+    pub(crate) fn entries_ms(&self) -> Vec<u64> {
         self.rounds
             .iter()
             .map(|round| round.entries.longest_ms)

@@ -14,10 +14,7 @@ pub fn run(program: &str, arguments: &[&str]) -> Result<String> {
 }
 
 /// As [`run`], with `input` on its standard input.
-///
-/// # Errors
-/// As [`run`].
-pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<String> {
+pub(crate) fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<String> {
     let mut child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::piped())

@@ -48,7 +48,7 @@ impl EnvironmentSpec {
 }
 
 /// A test cluster with its fault tools. On drop, the processes stop before their environment is removed.
-pub struct Testbed {
+pub(crate) struct Testbed {
     /// The cluster of node processes under test.
     pub cluster: TestCluster,
     relays: Vec<[Relay; 2]>,
@@ -62,7 +62,7 @@ impl Testbed {
     ///
     /// # Errors
     /// If it cannot be set up here, or the cluster does not start.
-    pub fn build(
+    pub(crate) fn build(
         nodes: usize,
         spare: usize,
         spec: EnvironmentSpec,
@@ -116,7 +116,7 @@ impl Testbed {
     ///
     /// # Errors
     /// If the environment has none.
-    pub fn network(&self) -> Result<&Network> {
+    pub(crate) fn network(&self) -> Result<&Network> {
         self.network
             .as_ref()
             .context("this test environment has no network namespaces")
@@ -126,7 +126,7 @@ impl Testbed {
     ///
     /// # Errors
     /// If the environment has none.
-    pub fn disk(&self, at: usize) -> Result<&SmallDisk> {
+    pub(crate) fn disk(&self, at: usize) -> Result<&SmallDisk> {
         self.disks
             .get(at)
             .context("this test environment has no small disks")
@@ -136,7 +136,7 @@ impl Testbed {
     ///
     /// # Errors
     /// If the environment has none.
-    pub fn disorder(&self, disorder: Disorder) -> Result<()> {
+    pub(crate) fn disorder(&self, disorder: Disorder) -> Result<()> {
         if self.relays.is_empty() {
             bail!("this test environment has no relays");
         }
@@ -148,7 +148,7 @@ impl Testbed {
 
     /// The total counts of all relays: for datagrams, and for streams.
     #[must_use]
-    pub fn counts(&self) -> [Counts; 2] {
+    pub(crate) fn counts(&self) -> [Counts; 2] {
         let mut sums = [Counts::default(); 2];
         for pair in &self.relays {
             for (sum, relay) in sums.iter_mut().zip(pair) {
@@ -162,7 +162,7 @@ impl Testbed {
     ///
     /// # Errors
     /// If there is no such node.
-    pub fn traffic(
+    pub(crate) fn traffic(
         &self,
         at: usize,
         seed: u64,

@@ -80,7 +80,7 @@ pub enum CoverageEvent {
 
 impl CoverageEvent {
     /// The faults, as opposed to the events that they cause.
-    pub const FAULTS: [Self; 21] = [
+    pub(crate) const FAULTS: [Self; 21] = [
         Self::Loss,
         Self::Reorder,
         Self::Duplicate,
@@ -104,7 +104,7 @@ impl CoverageEvent {
         Self::PowerCut,
     ];
     /// The events that faults and plans cause.
-    pub const EVENTS: [Self; 13] = [
+    pub(crate) const EVENTS: [Self; 13] = [
         Self::Promotion,
         Self::HandOver,
         Self::JoinDone,

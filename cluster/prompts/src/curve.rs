@@ -146,9 +146,10 @@ impl Prompts {
     /// The cluster's hit rate at other capacities. Only one member has it, once engines have looked up and stored prompts.
     #[must_use]
     pub fn capacity_curve(&self) -> Vec<CurvePoint> {
-        match self.observers().first() == Some(&self.node.me) {
-            true => self.own_points(),
-            false => Vec::new(),
+        if self.observers().first() == Some(&self.node.me) {
+            self.own_points()
+        } else {
+            Vec::new()
         }
     }
 

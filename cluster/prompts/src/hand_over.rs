@@ -99,12 +99,12 @@ impl Prompts {
             if *self.hand_over.lock() == HandOver::Idle {
                 continue;
             }
-            let state = match self.members_up().contains(&self.node.me) {
-                true => HandOver::Idle,
-                false => self
-                    .move_all()
+            let state = if self.members_up().contains(&self.node.me) {
+                HandOver::Idle
+            } else {
+                self.move_all()
                     .await
-                    .map_or_else(HandOver::Refused, |()| HandOver::Done),
+                    .map_or_else(HandOver::Refused, |()| HandOver::Done)
             };
             *self.hand_over.lock() = state;
             pause = match state {

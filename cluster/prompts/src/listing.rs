@@ -56,9 +56,10 @@ impl Prompts {
         let members = view.members().present();
         let deadline = deadline.min(self.node.clock.deadline(TIMEOUT / 4));
         join_all(members.map(|(node, _)| async move {
-            match self.responds(node) {
-                true => (node, self.call(node, request.clone(), deadline).await),
-                false => (node, None),
+            if self.responds(node) {
+                (node, self.call(node, request.clone(), deadline).await)
+            } else {
+                (node, None)
             }
         }))
         .await

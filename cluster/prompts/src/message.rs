@@ -132,13 +132,12 @@ impl Prompts {
             }),
             Request::Release(id, even_pinned) => tokio::spawn(async move {
                 let cache = &self.node.cache;
-                let released = match even_pinned {
-                    true => {
-                        cache
-                            .release_retained(|_, prompt, _, _| prompt.id == id)
-                            .await
-                    }
-                    false => cache.withdraw_retained(id).await,
+                let released = if even_pinned {
+                    cache
+                        .release_retained(|_, prompt, _, _| prompt.id == id)
+                        .await
+                } else {
+                    cache.withdraw_retained(id).await
                 };
                 self.changed(id, Request::Release(id, even_pinned), released)
             }),

@@ -193,9 +193,10 @@ impl Observer {
         let local = lookup.local();
         let cached = lookup.cached.clamp(local, lookup.hashes.len());
         let usable = lookup.usable.clamp(local, cached);
-        let mut miss = match lookup.is_too_slow {
-            true => Miss::of(tokens(local), MissReason::TooSlow, tokens(usable - local)),
-            false => Miss::of(tokens(usable), MissReason::Unknown, 0),
+        let mut miss = if lookup.is_too_slow {
+            Miss::of(tokens(local), MissReason::TooSlow, tokens(usable - local))
+        } else {
+            Miss::of(tokens(usable), MissReason::Unknown, 0)
         };
         // Windows and states have no history.
         miss.add(MissReason::Unknown, tokens(cached.saturating_sub(usable)));
@@ -234,9 +235,10 @@ impl Observer {
             miss.add(MissReason::OtherWeights, tokens(last - end));
             end = last;
         }
-        let rest = match self.history.is_complete(now) {
-            true => MissReason::NeverSeen,
-            false => MissReason::Unknown,
+        let rest = if self.history.is_complete(now) {
+            MissReason::NeverSeen
+        } else {
+            MissReason::Unknown
         };
         miss.add(rest, tokens(lookup.hashes.len() - end));
         // No cache has a part of a block, so a prompt whose blocks all hit has missed nothing.

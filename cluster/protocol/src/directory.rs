@@ -29,19 +29,20 @@ use std::sync::Arc;
 use apply::Writer;
 pub use apply::{Applied, ReportOutcome};
 pub use batch::{
-    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, BatchBuilder, BatchError, Change, RECORD_BYTES, Section,
-    decode,
+    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, BatchBuilder, BatchError, Change, Section, decode,
 };
 pub use freeze::{Freeze, FreezeBusy};
 use incarnation::Incarnations;
 pub use incarnation::{DirectoryIncarnation, INCARNATIONS_MAX};
 pub use key::{Accept, DirectoryKey, Form, RecordLocation, Tier};
 use parking_lot::{Mutex, RwLock};
-pub use partition::HOLDERS_MAX;
+#[cfg(test)]
+pub(crate) use partition::HOLDERS_MAX;
 use partition::Partition;
 pub use prefix::{BlockHolder, Listing, Prefix, PrefixRun, RunHolder};
 pub use reporter::{Dropped, Reporter};
-pub use snapshot::{Rebuild, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotError};
+pub(crate) use snapshot::SNAPSHOT_CHUNK_BYTES_MAX;
+pub use snapshot::{Rebuild, SnapshotError};
 use ultrakv_cache::SLOT_COUNT;
 
 /// Bytes charged per listed block: its row at the table's lowest fill (32 × 5 ÷ 2), plus its share of a partition.

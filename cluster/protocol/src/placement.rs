@@ -29,8 +29,8 @@ use std::sync::Arc;
 
 pub use blocks::block_targets;
 use draft::Draft;
-pub use halt::{halted, is_fully_replicated};
-pub use stage::stages;
+pub(crate) use halt::{halted, is_fully_replicated};
+pub(crate) use stage::stages;
 use ultrakv_wire::NodeId;
 
 use crate::metadata::{COPIES_MAX, MemberState, Members, Slots};
@@ -39,7 +39,8 @@ use crate::metadata::{COPIES_MAX, MemberState, Members, Slots};
 pub type Targets = Arc<[NodeId]>;
 
 /// The default number of copies of each slot.
-pub const COPIES_DEFAULT: usize = 3;
+#[cfg(test)]
+pub(crate) const COPIES_DEFAULT: usize = 3;
 
 /// How many slots a node may be assigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -125,9 +125,6 @@ impl Consensus {
 
     /// Like [`Consensus::propose`], for commands that nothing waits for. Each log entry costs every member a flush, so the leader
     /// collects such commands for longer the more members there are.
-    ///
-    /// # Errors
-    /// As [`Consensus::propose`].
     pub async fn propose_batched(
         &self,
         commands: Vec<Command>,
@@ -167,10 +164,7 @@ impl Consensus {
     }
 
     /// Like [`Consensus::propose`], but only if this node is the leader: for commands that must never be forwarded or retried.
-    ///
-    /// # Errors
-    /// [`ControlError`].
-    pub async fn propose_here(
+    pub(crate) async fn propose_here(
         &self,
         commands: Vec<Command>,
         deadline: Deadline,
@@ -270,9 +264,6 @@ impl Consensus {
 
     /// Makes this node a member, or registers its new incarnation. The call is the same for a new node, a restart and a node that
     /// lost its disk. It contacts `via` when no leader is known, and is idempotent.
-    ///
-    /// # Errors
-    /// [`ControlError`].
     pub async fn join(
         &self,
         via: &[NodeId],

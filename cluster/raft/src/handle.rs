@@ -184,7 +184,7 @@ fn open(plan: &ConsensusPlan, published: &Arc<Published>) -> Result<Opened, Cons
                 .create(&snapshots)
                 .map_err(ConsensusError::Snapshot)?;
             let log = LogStore::open(&log_folder(folder), &plan.entropy, plan.clock.clone())?;
-            log.probe_within(&plan.clock, plan.timing.append_timeout())?;
+            log.probe(&plan.clock, plan.timing.append_timeout())?;
             (log, snapshots)
         }
         Storage::Parts(disk, snapshots) => (on(Arc::clone(disk))?, snapshots.clone()),
@@ -207,9 +207,6 @@ fn failed<E: std::error::Error>(error: &RaftError<RaftId, E>) -> ControlError {
 impl Consensus {
     /// Opens the stored state and starts Raft. A node whose store is new waits until it creates a cluster ([`Consensus::found`]) or
     /// joins one ([`Consensus::join`]).
-    ///
-    /// # Errors
-    /// [`ConsensusError`].
     pub async fn start(plan: ConsensusPlan) -> Result<Self, ConsensusError> {
         let published = Published::new();
         let opening = plan.clone();

@@ -12,6 +12,7 @@ mod writer;
 
 pub use disk::{Disk, DiskError, Pair, SledDisk};
 pub use error::LogError;
-pub use memory::MemoryDisk;
-pub use store::{LogReader, LogStore};
-pub use writer::FlushStats;
+pub(crate) use memory::MemoryDisk;
+pub use store::LogReader;
+pub(crate) use store::LogStore;
+pub(crate) use writer::FlushStats;

@@ -56,7 +56,7 @@ struct Applied<M> {
 }
 
 /// Adapts a [`Machine`] to openraft, and tracks its applied position and snapshot directory.
-pub struct MachineAdapter<M> {
+pub(crate) struct MachineAdapter<M> {
     applied: Arc<RwLock<Applied<M>>>,
     /// The snapshot directory. `None` if snapshots only allow log compaction and are never loaded.
     folder: Option<PathBuf>,
@@ -79,7 +79,7 @@ impl<M: Machine> MachineAdapter<M> {
     ///
     /// # Errors
     /// If the directory cannot be used or the snapshot is corrupt. The node must then wipe the store and rejoin as a new learner.
-    pub fn open(folder: &Path, purged: Option<LogId>, machine: M) -> io::Result<Self> {
+    pub(crate) fn open(folder: &Path, purged: Option<LogId>, machine: M) -> io::Result<Self> {
         fs::create_dir_all(folder)?;
         recover(folder, purged)?;
         let mut applied = Applied::new(machine);
@@ -96,7 +96,7 @@ impl<M: Machine> MachineAdapter<M> {
 
     /// Wraps a fresh machine whose snapshots are never written, for a member without persistent storage or peers.
     #[must_use]
-    pub fn forgetful(machine: M) -> Self {
+    pub(crate) fn forgetful(machine: M) -> Self {
         Self::with(Applied::new(machine), None)
     }
 

@@ -206,14 +206,14 @@ openraft::declare_raft_types!(
 /// A Raft log entry.
 pub type Entry = openraft::Entry<RaftTypes>;
 /// The id of a log entry.
-pub type LogId = openraft::LogId<RaftId>;
+pub(crate) type LogId = openraft::LogId<RaftId>;
 /// A member's vote in a Raft election.
 pub type Vote = openraft::Vote<RaftId>;
 /// The metadata of a Raft snapshot: the part of the log that it covers.
-pub type SnapshotMeta = openraft::SnapshotMeta<RaftId, Addresses>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<RaftId, Addresses>;
 /// The voters and learners.
 pub type Membership = openraft::Membership<RaftId, Addresses>;
 /// The membership, and the log entry that established it.
-pub type StoredMembership = openraft::StoredMembership<RaftId, Addresses>;
+pub(crate) type StoredMembership = openraft::StoredMembership<RaftId, Addresses>;
 /// A fatal storage error, which stops Raft.
 pub type StorageError = openraft::StorageError<RaftId>;

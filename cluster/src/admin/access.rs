@@ -87,9 +87,6 @@ impl AccessError {
 
 impl Admin {
     /// Makes the committed changes of tokens, pins, quotas and strategies outlast this run.
-    ///
-    /// # Errors
-    /// [`AccessError::Unsaved`].
     pub async fn save_changes(&self, deadline: Deadline) -> Result<(), AccessError> {
         let is_saved = self.stores.save_changes(deadline).await;
         is_saved.then_some(()).ok_or(AccessError::Unsaved)
@@ -111,9 +108,10 @@ impl Admin {
             .expires_unix_ms
             .is_some_and(|expires_ms| expires_ms <= now_ms);
         let token = Arc::clone(token);
-        match is_expired {
-            true => TokenStatus::Expired(token),
-            false => TokenStatus::Valid(token),
+        if is_expired {
+            TokenStatus::Expired(token)
+        } else {
+            TokenStatus::Valid(token)
         }
     }
 

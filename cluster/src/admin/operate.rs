@@ -261,9 +261,6 @@ impl Admin {
     }
 
     /// Changes a job's transfer rate limit; `None` uses each node's own setting.
-    ///
-    /// # Errors
-    /// As [`Self::job_cancel`].
     pub async fn job_throttle(
         &self,
         id: JobId,

@@ -7,6 +7,8 @@
 //!
 //! Each checksum is seeded with the one before it, so records cannot be dropped or reordered unnoticed.
 
+#![warn(clippy::indexing_slicing)]
+
 #[cfg(test)]
 mod tests;
 

@@ -106,9 +106,10 @@ impl Archives {
             .filter(|(_, it)| it.state.is_alive());
         export.unlisted = alive.map(|(node, _)| (node, 0, 0)).collect();
         export.list_round().await?;
-        let bytes = match export.unlisted.is_empty() {
-            true => export.catalog.lock().bytes,
-            false => 0,
+        let bytes = if export.unlisted.is_empty() {
+            export.catalog.lock().bytes
+        } else {
+            0
         };
         Ok((
             bytes,
@@ -117,9 +118,6 @@ impl Archives {
     }
 
     /// As [`Self::export`], but without blocks. Members may be down, as long as each slot has an owner that is not.
-    ///
-    /// # Errors
-    /// As [`Self::export`].
     pub async fn export_without_blocks(
         &self,
         service: Option<&str>,

@@ -109,8 +109,8 @@ impl Inner {
             }
         }
         // A named block lacks a record only for a moment, so the other members are asked in passing, and need not respond.
-        let unlisted = unlisted.iter().filter(|_| !is_chain);
-        let others = unlisted.chain(also.optional).map(|node| {
+        let in_passing = if is_chain { &[] } else { unlisted.as_slice() };
+        let others = in_passing.iter().chain(also.optional).map(|node| {
             let sent = by_node.get(node).map_or(&[][..], Vec::as_slice);
             let rest = (0..addresses.len()).filter(|index| sent.binary_search(index).is_err());
             (*node, Vec::from_iter(rest))

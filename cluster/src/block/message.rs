@@ -2,6 +2,8 @@
 //!
 //! Decoding is total: malformed input gives an error, never a panic.
 
+#![warn(clippy::indexing_slicing)]
+
 use std::fmt;
 
 use bytes::Bytes;

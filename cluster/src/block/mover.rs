@@ -78,7 +78,7 @@ pub(super) struct MoverParts {
 
 /// The block mover and its actor. Clones share the same state.
 #[derive(Clone)]
-pub struct BlockMover {
+pub(crate) struct BlockMover {
     inner: Arc<Inner>,
 }
 
@@ -173,7 +173,7 @@ impl BlockMover {
 
     /// Returns the mover's actor as a supervisor child.
     #[must_use]
-    pub fn child(&self) -> ChildSpec {
+    pub(crate) fn child(&self) -> ChildSpec {
         let actor = self.clone();
         ChildSpec::actor("mover", "RepairActor", move |_| (actor.clone(), ()))
     }
@@ -181,7 +181,7 @@ impl BlockMover {
     /// Starts or stops handing over the blocks that no other node has.
     ///
     /// Completed copies remain, and a restarted drain continues from there.
-    pub fn drain(&self, is_wanted: bool) {
+    pub(crate) fn drain(&self, is_wanted: bool) {
         let mut round = self.inner.round.lock();
         if self.inner.progress.borrow().is_draining == is_wanted {
             return;
@@ -225,13 +225,14 @@ impl BlockMover {
 
     /// Returns the block mover's current progress.
     #[must_use]
-    pub fn progress(&self) -> Progress {
+    pub(crate) fn progress(&self) -> Progress {
         *self.inner.progress.borrow()
     }
 
     /// Returns a receiver that is notified of every change in progress.
     #[must_use]
-    pub fn changes(&self) -> watch::Receiver<Progress> {
+    #[cfg(test)]
+    pub(crate) fn changes(&self) -> watch::Receiver<Progress> {
         self.inner.progress.subscribe()
     }
 }
@@ -244,9 +245,10 @@ impl Inner {
         throttle.sent(bytes, now);
         let own_ms = transfer_ms(bytes, self.parts.options.move_bytes_per_s);
         let mut round = self.round.lock();
-        round.ready_at = match throttle.is_limited() {
-            true => now,
-            false => round.ready_at.max(now).add_ms(own_ms),
+        round.ready_at = if throttle.is_limited() {
+            now
+        } else {
+            round.ready_at.max(now).add_ms(own_ms)
         };
     }
 
@@ -643,7 +645,7 @@ impl Inner {
 
 /// The mover actor's message, which it sends to itself, one at a time.
 #[derive(Debug)]
-pub enum MoverMsg {
+pub(crate) enum MoverMsg {
     /// Makes the block mover start a round over all blocks if one is due, or continue the current one.
     Turn,
 }

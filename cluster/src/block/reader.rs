@@ -336,9 +336,10 @@ impl Blocks {
             };
             is_readable && window.domain.encoding().takes(header)
         };
-        let blocks = match blocks.iter().flatten().all(is_usable) {
-            true => blocks,
-            false => self.decode(window, blocks, is_usable).await,
+        let blocks = if blocks.iter().flatten().all(is_usable) {
+            blocks
+        } else {
+            self.decode(window, blocks, is_usable).await
         };
         let found = blocks.iter().flatten().count();
         self.traffic().count_reads(window.addresses.len(), found);

@@ -29,7 +29,7 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reporting actor's messages.
 #[derive(Debug)]
-pub enum ReportingMsg {
+pub(crate) enum ReportingMsg {
     /// Block changes are waiting to be reported. Sent at most twice until the actor builds batches.
     Woken {
         /// Whether the pending changes fill a batch.
@@ -54,7 +54,7 @@ impl ractor::Message for ReportingMsg {}
 
 /// The directory reporting actor, with the dependencies that all its incarnations share.
 #[derive(Clone)]
-pub struct DirectoryReporting {
+pub(crate) struct DirectoryReporting {
     /// The shards' block changes that are waiting to be reported.
     pub reports: Arc<BlockReports>,
     /// The sink that commits the batches of directory records.
@@ -71,7 +71,7 @@ pub struct DirectoryReporting {
 
 /// The state of one incarnation of the reporting actor.
 #[derive(Debug, Default)]
-pub struct ReportingState {
+pub(crate) struct ReportingState {
     in_flight: usize,
     rotation: usize,
     /// Whether a `Cut` message, which sends the pending changes, is scheduled for the end of the batching delay.
@@ -82,7 +82,7 @@ pub struct ReportingState {
 impl DirectoryReporting {
     /// This actor as a child of a supervisor.
     #[must_use]
-    pub fn child(self) -> ChildSpec {
+    pub(crate) fn child(self) -> ChildSpec {
         ChildSpec::actor("directory", "DirectoryActor", move |_| (self.clone(), ()))
     }
 
@@ -99,11 +99,12 @@ impl DirectoryReporting {
             if self.reports.is_awaited() {
                 state.urgent_until = now.add_ms(AWAITED_MS);
             }
-            let proposed =
-                match now < state.urgent_until || batch.bytes.len() > SMALL_BATCH_BYTES_MAX {
-                    true => self.sink.propose(batch.bytes),
-                    false => self.sink.propose_batched(batch.bytes),
-                };
+            let proposed = if now < state.urgent_until || batch.bytes.len() > SMALL_BATCH_BYTES_MAX
+            {
+                self.sink.propose(batch.bytes)
+            } else {
+                self.sink.propose_batched(batch.bytes)
+            };
             let proposed = tokio::time::timeout(PROPOSE_TIMEOUT, proposed);
             let myself = myself.clone();
             let incarnations = batch.incarnations;

@@ -110,14 +110,14 @@ impl BlockParts {
     }
 
     /// Connects the node's prefetch actor to other nodes through `router`. Call it once per node.
-    pub fn prefetch_through(&self, router: &Blocks) {
+    pub(crate) fn prefetch_through(&self, router: &Blocks) {
         let sink = RouterSink(Arc::downgrade(&router.inner));
         self.cache.prefetch().connect(Arc::new(sink));
     }
 
     /// Creates the block mover, which copies blocks to other nodes for repair, moves and drains.
     #[must_use]
-    pub fn mover(&self) -> BlockMover {
+    pub(crate) fn mover(&self) -> BlockMover {
         BlockMover::new(MoverParts {
             me: self.me,
             cache: self.cache.clone(),

@@ -380,9 +380,12 @@ pub(super) async fn act_here(
             let (found, owned) = find_here(cache, domain, addresses, deadline).await?;
             let pin = pin_of(number).unwrap_or_default();
             let mut outcomes = cache.pin(domain, &owned, pin, deadline).await?.into_iter();
-            let code = |is_found: bool| match is_found {
-                true => outcomes.next().map_or(Code::Absent, code_of_pin),
-                false => Code::Absent,
+            let code = |is_found: bool| {
+                if is_found {
+                    outcomes.next().map_or(Code::Absent, code_of_pin)
+                } else {
+                    Code::Absent
+                }
             };
             return Ok(found.into_iter().map(code).collect());
         }

@@ -154,9 +154,10 @@ impl Inner {
         let mut survey = Survey::of(chain);
         // An unlisted block is found only by way of the blocks before it, from the last listed one on.
         let before = chain.get(..start).unwrap_or(chain);
-        let first = match self.is_alone() {
-            true => before.len().saturating_sub(1),
-            false => self.deepest_listed(before).map_or(0, |listed| listed.depth),
+        let first = if self.is_alone() {
+            before.len().saturating_sub(1)
+        } else {
+            self.deepest_listed(before).map_or(0, |listed| listed.depth)
         };
         self.survey_here(chain, first, &mut survey, deadline)
             .await?;
@@ -308,9 +309,10 @@ impl Inner {
             self.send_probes(domain, chain, survey, probes, deadline)
                 .await;
             // A response covers only the blocks near the end, but a node that gives none loses all of its blocks.
-            unchecked = match survey.silent() == silent {
-                true => from.max(survey.end.saturating_sub(WINDOW_BLOCKS)),
-                false => from,
+            unchecked = if survey.silent() == silent {
+                from.max(survey.end.saturating_sub(WINDOW_BLOCKS))
+            } else {
+                from
             };
         }
     }

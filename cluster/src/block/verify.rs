@@ -71,8 +71,9 @@ async fn verify_block(block: LeasedBlock, address: &BlockAddress) -> BlockResult
         checksum.update(chunk);
         tokio::task::consume_budget().await;
     }
-    match block.header.is_consistent() && checksum.finish() == block.header.checksum {
-        true => BlockResult::Block(block),
-        false => BlockResult::Corrupt,
+    if block.header.is_consistent() && checksum.finish() == block.header.checksum {
+        BlockResult::Block(block)
+    } else {
+        BlockResult::Corrupt
     }
 }

@@ -171,9 +171,6 @@ impl ChainWriter {
 
     /// Reserves pages for the leading blocks of a run, as [`ultrakv_actors::CacheHandle::reserve_run`] does. It returns none for
     /// blocks that need a codec or go to another node: collect their payloads and call [`Self::put`].
-    ///
-    /// # Errors
-    /// As [`Self::put`].
     pub async fn reserve(
         &self,
         run: &[BlockPut],
@@ -197,9 +194,6 @@ impl ChainWriter {
     }
 
     /// Commits the reserved blocks of a run, whose payloads in `run` are ignored, and sends the further copies from their pages.
-    ///
-    /// # Errors
-    /// As [`Self::put`].
     pub async fn commit(
         &mut self,
         run: &[BlockPut],

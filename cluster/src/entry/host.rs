@@ -44,7 +44,7 @@ use extension::{EntryShard, ExtensionMsg};
 use parking_lot::Mutex;
 pub(super) use replies::Receipt;
 use slot_states::SlotStates;
-pub use slot_states::{LiveMembers, SlotState};
+pub(crate) use slot_states::{LiveMembers, SlotState};
 use tokio::sync::{oneshot, watch};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{
@@ -196,13 +196,13 @@ impl EntryHost {
 
     /// Applies the slots' current ownership and targets: all slots once, then those that changed. Older epochs are ignored. A state
     /// with the same epoch is treated as a new plan, so views must be applied in order.
-    pub fn learn(&self, slot_states: impl IntoIterator<Item = SlotState>) {
+    pub(crate) fn learn(&self, slot_states: impl IntoIterator<Item = SlotState>) {
         self.shared.learn(slot_states);
     }
 
     /// Sets the live members: the incarnations that the metadata lists for this node's shards, the nodes that are alive, and the
     /// retired domains. Updates must be applied in order, each before the slot states that depend on it.
-    pub fn set_live_members(&self, live_members: LiveMembers) {
+    pub(crate) fn set_live_members(&self, live_members: LiveMembers) {
         if self.shared.slot_states.set_live_members(live_members) {
             self.shared.wake_all();
         }
@@ -272,7 +272,7 @@ impl EntryHost {
 
     /// Passes a peer's replication messages to the shards. It never waits: messages for which there is no capacity are dropped, and
     /// the peer resends them.
-    pub fn take_note(&self, peer: NodeId, frame: &PeerMessage) {
+    pub(crate) fn take_note(&self, peer: NodeId, frame: &PeerMessage) {
         let messages = match replication_message::unpack(peer, self.shared.plan.me, frame) {
             Ok(messages) => messages,
             Err(error) => {
@@ -301,9 +301,12 @@ impl EntryHost {
                     .all(replication_message::ReplicationMessage::is_append_or_ack);
             let message = Box::new(ExtensionMsg::Replication(messages));
             // A message that is dropped here is sent again.
-            let _ = port.note(bytes).and_then(|permit| match is_quick {
-                true => port.run_or_send(permit, message),
-                false => port.try_send(permit, message),
+            let _ = port.note(bytes).and_then(|permit| {
+                if is_quick {
+                    port.run_or_send(permit, message)
+                } else {
+                    port.try_send(permit, message)
+                }
             });
         }
     }

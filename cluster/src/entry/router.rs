@@ -343,7 +343,7 @@ impl EntryRouter {
     ///
     /// # Errors
     /// If the request is malformed, or this node is at its request limit. Nothing was applied then.
-    pub async fn serve_entry(
+    pub(crate) async fn serve_entry(
         &self,
         peer: NodeId,
         peer_message: PeerMessage,

@@ -44,9 +44,10 @@ impl Reconciler {
                 task.map(|it| matches!(it, Ok(Ok(true)))).boxed().shared(),
             )
         });
-        match erasing.clone().now_or_never()? {
-            true => Some(DRAIN_ERASED),
-            false => Some("its files could not be erased; delete them"),
+        if erasing.clone().now_or_never()? {
+            Some(DRAIN_ERASED)
+        } else {
+            Some("its files could not be erased; delete them")
         }
     }
 

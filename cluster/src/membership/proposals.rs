@@ -204,9 +204,10 @@ impl Records {
             let failed = |reason: String| SinkError { reason };
             let deadline = consensus.clock().deadline(RECORD_TIMEOUT);
             let commands = vec![Command::Directory(DirectoryBatch(batch))];
-            let outcomes = match is_batched {
-                true => consensus.propose_batched(commands, deadline).await,
-                false => consensus.propose(commands, deadline).await,
+            let outcomes = if is_batched {
+                consensus.propose_batched(commands, deadline).await
+            } else {
+                consensus.propose(commands, deadline).await
             };
             match outcomes.map_err(|error| failed(error.to_string()))?.pop() {
                 Some(Outcome::Applied(Done::Directory(applied))) => Ok(applied),

@@ -158,9 +158,10 @@ impl FoundDisk {
         if self.saved == DiskState::default() {
             return self.had_token.then_some(LossReason::Missing);
         }
-        Some(match self.is_from_last_run() {
-            true => LossReason::UnknownLog,
-            false => LossReason::NotLastRun,
+        Some(if self.is_from_last_run() {
+            LossReason::UnknownLog
+        } else {
+            LossReason::NotLastRun
         })
     }
 

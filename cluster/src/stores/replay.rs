@@ -367,9 +367,10 @@ impl Stores {
             return Ok(());
         }
         self.local.cache.scrub_deleted(&records.deletions).await?;
-        match self.save_erasures(records.has_unknown_users()).await {
-            true => Ok(()),
-            false => Err(RequestError::Stopped),
+        if self.save_erasures(records.has_unknown_users()).await {
+            Ok(())
+        } else {
+            Err(RequestError::Stopped)
         }
     }
 

@@ -46,9 +46,6 @@ impl PeerMessage {
     }
 
     /// Encodes the header of a response.
-    ///
-    /// # Errors
-    /// As [`Self::new`].
     pub fn response(header: &impl Serialize, payload: Bytes) -> Result<Self, WireError> {
         Self::new(Kind::Answer, header, payload)
     }

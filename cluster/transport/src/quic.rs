@@ -278,7 +278,8 @@ impl QuicTransport {
     ///
     /// # Errors
     /// As [`Caller::call`]. Until the peer's id is known, errors name node 0 and give the address in their reason.
-    pub async fn call_address(
+    #[cfg(test)]
+    pub(crate) async fn call_address(
         &self,
         address: SocketAddr,
         request: PeerMessage,
@@ -290,9 +291,6 @@ impl QuicTransport {
     }
 
     /// Connects to the node at an address and returns its id, by which it can be called from then on.
-    ///
-    /// # Errors
-    /// As [`QuicTransport::call_address`].
     pub async fn introduce(
         &self,
         address: SocketAddr,

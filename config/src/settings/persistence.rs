@@ -56,7 +56,8 @@ impl Settings {
 
     /// The folder of the disk tier, if that is enabled.
     #[must_use]
-    pub fn persistence_path(&self) -> Option<PathBuf> {
+    #[cfg(test)]
+    pub(crate) fn persistence_path(&self) -> Option<PathBuf> {
         self.main_folder().filter(|_| self.persistence.enabled)
     }
 }

@@ -1,5 +1,7 @@
 //! Reads the records of an entry log, past any damage.
 
+#![warn(clippy::indexing_slicing)]
+
 use std::io;
 use std::ops::Range;
 

@@ -56,9 +56,6 @@ pub(super) struct Found {
 impl Store {
     /// Checks the version of every file. `budget` receives the available bytes, including those that the store's files already occupy, and
     /// returns the budget. Does blocking I/O.
-    ///
-    /// # Errors
-    /// [`OpenError`].
     pub fn open(
         storage: Arc<dyn Storage>,
         budget: impl FnOnce(u64) -> u64,

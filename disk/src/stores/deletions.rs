@@ -137,7 +137,7 @@ impl Stores {
     }
 
     /// Takes a folder other than the main one off the list until its pending erasures are done.
-    pub fn mark_behind(&self, folder: usize) {
+    pub(crate) fn mark_behind(&self, folder: usize) {
         if let Some(member) = self.other(folder) {
             member.store.distrust(Trust::Behind);
         }
@@ -245,9 +245,10 @@ impl Stores {
         }
         let main = &self.main.store;
         let remove = || main.io().remove(&File::Folders.name());
-        let written = match folders.is_empty() {
-            true => remove(),
-            false => main.save(File::Folders, &encode(&folders)),
+        let written = if folders.is_empty() {
+            remove()
+        } else {
+            main.save(File::Folders, &encode(&folders))
         };
         if let Err(error) = &written
             && saved.is_written != Some(false)

@@ -69,9 +69,6 @@ impl Member {
     }
 
     /// As [`Store::open`]. Folders with the same `device` share their free space. Calls `progress` for each file. Does blocking I/O.
-    ///
-    /// # Errors
-    /// [`OpenError`].
     pub fn open(
         name: String,
         device: u64,

@@ -99,11 +99,14 @@ impl Drafter {
     /// The limit on a text's tokens: the caller's, or one that fits the words that it should have.
     pub(crate) fn tokens_max(&self, max_length: Option<u32>, target_words: Option<u32>) -> u32 {
         let limits = self.processor.limits();
-        let fitting = target_words.map(|words| match self.is_placeholder {
-            true => words,
-            false => words
-                .saturating_mul(TOKENS_PER_WORD)
-                .saturating_add(SPARE_TOKENS),
+        let fitting = target_words.map(|words| {
+            if self.is_placeholder {
+                words
+            } else {
+                words
+                    .saturating_mul(TOKENS_PER_WORD)
+                    .saturating_add(SPARE_TOKENS)
+            }
         });
         let tokens = max_length.or(fitting).unwrap_or(limits.max_length_default);
         tokens.clamp(1, limits.max_length_max)

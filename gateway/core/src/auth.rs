@@ -5,6 +5,8 @@
 //! extracts a [`Caller`] on a route without that layer gets an error, not an anonymous caller. Authorization uses only the
 //! service's name and a [`Verb`].
 
+#![warn(clippy::indexing_slicing)]
+
 mod access;
 pub mod attempts;
 pub mod browser;
@@ -38,7 +40,7 @@ use crate::server::Peer;
 
 pub(crate) use self::access::CredentialSources;
 pub use self::access::{Access, AccessRequest};
-pub use self::credential::API_KEY;
+pub(crate) use self::credential::API_KEY;
 pub use self::credential::is_for_us;
 pub use self::credential_ref::CredentialRef;
 pub use self::identity::Identity;

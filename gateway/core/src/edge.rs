@@ -27,7 +27,7 @@ use self::log::PendingRequest;
 pub use self::log::log_partial_failure;
 use self::meters::Meters;
 use self::spans::RequestSpan;
-pub use self::trace::{TRACEPARENT, onward};
+pub(crate) use self::trace::onward;
 use crate::audit::{Audit, Record};
 use crate::auth::{Caller, ClientAddress, ListenerKind};
 use crate::language::{self, Language};
@@ -35,7 +35,7 @@ use crate::problem::{Problem, Shape};
 use crate::server::Peer;
 
 /// The header that carries a request's id, in both directions.
-pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// The longest request id that is accepted from a client.
 const REQUEST_ID_CHARS_MAX: usize = 128;

@@ -3,6 +3,8 @@
 //! Handlers use [`Json`] and [`Params`] from here instead of axum's, so that invalid UTF-8, wrong types and unknown fields are
 //! reported the same way on every route. `limits` sets the body's size and time limits.
 
+#![warn(clippy::indexing_slicing)]
+
 mod document;
 mod scan;
 mod streamed;

@@ -66,9 +66,6 @@ impl Gate {
     }
 
     /// Authenticates a credential and checks that it currently allows the verb. Refusals are audited under `operation`.
-    ///
-    /// # Errors
-    /// As [`Access::caller`].
     pub fn authorize(
         &self,
         credential: &Credential,

@@ -243,9 +243,10 @@ async fn put_entry(
         .deferred();
     let store = Store::new(&state, &entries, &caller.service, deadline);
     let key = name.as_bytes();
-    let version = match params.parts {
-        true => Box::pin(put_in_parts(&store, &domain, key, &body.bytes, options)).await?,
-        false => put_whole(&store, &domain, key, &body.bytes, options).await?,
+    let version = if params.parts {
+        Box::pin(put_in_parts(&store, &domain, key, &body.bytes, options)).await?
+    } else {
+        put_whole(&store, &domain, key, &body.bytes, options).await?
     };
     entries.confirm().await;
     let ack = if entries.is_on_disk() {

@@ -219,9 +219,10 @@ impl<'a> Upload<'a> {
             let step = if is_fast { STRIDE_BYTES } else { 1 };
             let until = block.length.min(block.received + step);
             let is_last = until == block.length;
-            let wait = match is_fast {
-                true => self.stride_ends.saturating_duration_since(Instant::now()),
-                false => stall,
+            let wait = if is_fast {
+                self.stride_ends.saturating_duration_since(Instant::now())
+            } else {
+                stall
             };
             match timeout(
                 wait,

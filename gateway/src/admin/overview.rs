@@ -175,9 +175,10 @@ fn nodes(cluster: &ClusterHandle, status: &ClusterStatus) -> Vec<(NodeId, NodeOv
             node_id: id.to_string(),
             label: label(&member.name, id),
             state: format!("{:?}", member.state).to_lowercase(),
-            role: match member.capacity.is_blocks_only() {
-                true => BLOCKS_ROLE.to_owned(),
-                false => format!("{:?}", member.role).to_lowercase(),
+            role: if member.capacity.is_blocks_only() {
+                BLOCKS_ROLE.to_owned()
+            } else {
+                format!("{:?}", member.role).to_lowercase()
             },
             slots_owned: slots.map_or(0, |slots| slots.owned),
             slots_followed: slots.map_or(0, |slots| slots.followers),

@@ -53,9 +53,10 @@ fn parse_id(id: &str) -> Result<u64, Problem> {
 }
 
 fn changed((chains, silent): (usize, Vec<NodeId>)) -> Result<Json<PromptChange>, Problem> {
-    match chains == 0 && silent.is_empty() {
-        true => Err(not_found()),
-        false => Ok(Json(PromptChange { chains, silent })),
+    if chains == 0 && silent.is_empty() {
+        Err(not_found())
+    } else {
+        Ok(Json(PromptChange { chains, silent }))
     }
 }
 

@@ -123,20 +123,19 @@ impl Backups {
     ) -> Result<Chunks, BackupError> {
         let running = self.begin()?;
         let kv = Arc::new(self.kv.clone());
-        let (bytes, chunks) = match with_blocks {
-            true => {
-                self.cluster
-                    .archives()
-                    .export(self.spool_folder(), service, Some(kv))
-                    .await?
-            }
-            false => (
+        let (bytes, chunks) = if with_blocks {
+            self.cluster
+                .archives()
+                .export(self.spool_folder(), service, Some(kv))
+                .await?
+        } else {
+            (
                 0,
                 self.cluster
                     .archives()
                     .export_without_blocks(service, Some(kv))
                     .await?,
-            ),
+            )
         };
         Ok(running.meter("exporting", bytes, chunks))
     }

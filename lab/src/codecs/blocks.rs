@@ -12,7 +12,7 @@ use ultrakv_cache::{BlockKind, BlockLayout, Codec, Dtype};
 use super::profile::{Sample, SampleShape};
 
 /// Tokens at the start of a sequence that lossy codecs keep exact.
-pub const EXACT_TOKENS: u16 = 4;
+pub(crate) const EXACT_TOKENS: u16 = 4;
 
 /// A sequence split into blocks: one layer of a sample, or all layers of a model.
 pub struct Blocks {
@@ -153,7 +153,7 @@ impl Blocks {
     }
 
     /// Keys and values as arrays, from each block's decoded bytes.
-    pub fn arrays(&self, decoded: &[Vec<u8>]) -> (Vec<f32>, Vec<f32>) {
+    pub(crate) fn arrays(&self, decoded: &[Vec<u8>]) -> (Vec<f32>, Vec<f32>) {
         let SampleShape {
             heads,
             tokens,

@@ -63,12 +63,12 @@ impl Comparison {
     }
 
     /// The mean negative log-likelihood over the original keys and values, in nats per token.
-    pub fn nll(&self) -> f64 {
+    pub(crate) fn nll(&self) -> f64 {
         self.nll / self.tokens
     }
 
     /// Returns the change in prediction quality over the positions added so far.
-    pub fn likelihood(&self) -> Likelihood {
+    pub(crate) fn likelihood(&self) -> Likelihood {
         let mean = self.delta / self.tokens;
         let spread = self.delta_square / self.tokens - mean * mean;
         Likelihood {

@@ -82,7 +82,7 @@ pub struct SampleShape {
 
 impl SampleShape {
     /// Most numbers in the keys, the values or the queries: 4 GiB.
-    pub const NUMBERS_MAX: usize = 1 << 30;
+    pub(crate) const NUMBERS_MAX: usize = 1 << 30;
 
     /// Returns the element counts of the keys (equal to that of the values) and of the queries; `None` if either is zero or too large.
     #[must_use]
@@ -147,7 +147,7 @@ impl Sample {
     }
 
     /// The queries of one head.
-    pub fn queries_of(&self, head: usize) -> impl Iterator<Item = &[f32]> {
+    pub(crate) fn queries_of(&self, head: usize) -> impl Iterator<Item = &[f32]> {
         let each = self.shape.queries * self.shape.dims;
         let part = self.queries.get(head * each..(head + 1) * each);
         part.unwrap_or_default().chunks_exact(self.shape.dims)

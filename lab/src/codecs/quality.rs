@@ -40,7 +40,7 @@ pub struct Quality {
 }
 
 /// Computes the attention results over the sample's original keys and values, by head.
-pub fn exact_results(sample: &Sample) -> Vec<Vec<AttentionResult>> {
+pub(crate) fn exact_results(sample: &Sample) -> Vec<Vec<AttentionResult>> {
     (0..sample.shape.heads)
         .map(|head| {
             let attention = sample.head(head, &sample.keys, &sample.values);

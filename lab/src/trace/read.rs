@@ -5,6 +5,8 @@
 //! repository. libCacheSim: its documentation of CSV traces with a header. UltraKV's format is Mooncake's with a first line that
 //! gives the tokens per block, so that nothing has to be assumed.
 
+#![warn(clippy::indexing_slicing)]
+
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Read as _};
 
@@ -21,7 +23,8 @@ const MOONCAKE_BLOCK_TOKENS: u32 = 512;
 pub(super) const LINE_BYTES_MAX: u64 = 16 << 20;
 
 /// The first bytes of a trace in UltraKV's format, as this crate writes it.
-pub const OURS_BEGINS: &[u8] = b"{\"ultrakv_trace\"";
+#[cfg(test)]
+pub(crate) const OURS_BEGINS: &[u8] = b"{\"ultrakv_trace\"";
 
 /// A trace file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

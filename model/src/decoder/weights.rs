@@ -74,9 +74,12 @@ impl Layer {
                 .collect::<Result<Vec<_>, _>>()?;
             Ok(packed.with_bias(biases.concat()))
         };
-        let head_norm = |part: &str| match config.qk_norm {
-            true => source.tensor(&name(part), &[config.head_size]).map(Some),
-            false => Ok(None),
+        let head_norm = |part: &str| {
+            if config.qk_norm {
+                source.tensor(&name(part), &[config.head_size]).map(Some)
+            } else {
+                Ok(None)
+            }
         };
         let queries = config.query_width();
         let keys = config.key_width();

@@ -79,9 +79,10 @@ async fn create(arguments: &TransferArguments, with_blocks: bool) -> Result<(), 
     }
     let location = Location::parse(&name).map_err(failure)?;
     let client = client(&arguments.reach)?;
-    let path = match with_blocks {
-        true => "/v1/backups/export",
-        false => "/v1/backups/export?blocks=false",
+    let path = if with_blocks {
+        "/v1/backups/export"
+    } else {
+        "/v1/backups/export?blocks=false"
     };
     let download = async {
         let response = client.download(path, service).await?;

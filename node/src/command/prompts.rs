@@ -162,14 +162,15 @@ async fn warm(arguments: &WarmArguments) -> Result<(), Failure> {
     output::result(arguments.client.output, &results, || {
         output::data(&results.join("\n"))
     })?;
-    match results
+    if results
         .iter()
         .all(|it| it.starts_with("kept") && !it.contains("limit="))
     {
-        true => Ok(()),
-        false => Err(
+        Ok(())
+    } else {
+        Err(
             Failure::new(Status::Failed, "not every prompt is kept whole")
                 .hint("see docs/prompts.md for the reasons"),
-        ),
+        )
     }
 }

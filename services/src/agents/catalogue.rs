@@ -3,7 +3,8 @@
 use super::{Agent, Capability, Input};
 
 /// The areas of business that workflows, documents and agents may name.
-pub const AREAS: &[&str] = &[
+#[cfg(test)]
+pub(crate) const AREAS: &[&str] = &[
     "marketing",
     "sales",
     "operations",

@@ -12,7 +12,7 @@ use crate::analysis::OutputLanguage;
 use crate::draft::language_name;
 
 /// The limit on the characters of all inputs together.
-pub const INPUT_CHARACTERS_MAX: usize = 20_000;
+pub(crate) const INPUT_CHARACTERS_MAX: usize = 20_000;
 
 /// An error in the inputs of a capability.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -58,9 +58,6 @@ pub struct Prompt {
 }
 
 /// Builds the prompt for a capability and its inputs, requesting a response in `output_language`.
-///
-/// # Errors
-/// [`AgentError`].
 pub fn prompt(
     capability: &Capability,
     inputs: &Map<String, Value>,
@@ -70,9 +67,6 @@ pub fn prompt(
 }
 
 /// As [`prompt`]. Without a language, the response is requested in that of the inputs.
-///
-/// # Errors
-/// [`AgentError`].
 pub fn prompt_in(
     capability: &Capability,
     inputs: &Map<String, Value>,

@@ -25,9 +25,6 @@ pub struct Containment {
 
 /// Measures the share of a text's words that lie in a shingle that a source has too. Unlike similarity, it does not fall when the
 /// source has additional text.
-///
-/// # Errors
-/// [`AnalysisError::BadThreshold`].
 pub fn containment(
     text: &Text,
     sources: &[Text],
@@ -79,12 +76,15 @@ pub(crate) fn repeats_a_paragraph(
     let mut seen = BTreeSet::new();
     let mut start = 0_usize;
     let mut run = 0_usize;
-    sentence_words.iter().any(|length| {
+    for length in sentence_words {
         let is_new = seen.insert(words.get(start..start + length));
         start += length;
         run = if is_new { 0 } else { run + length };
-        run >= PARAGRAPH_WORDS
-    })
+        if run >= PARAGRAPH_WORDS {
+            return true;
+        }
+    }
+    false
 }
 
 /// The positions of the words that lie in a matching window of `width` words, in order.

@@ -13,7 +13,7 @@ use super::minhash::{constants, mix};
 use super::wording::Wording;
 
 /// The number of bands of a fingerprint.
-pub const BANDS: usize = 24;
+pub(crate) const BANDS: usize = 24;
 const BAND_MINIMA: usize = 3;
 /// The most bits in which the sketches of copies differ. At `J` = 0.54 the mean is 15, and for unrelated texts 31.
 const DISTANCE_MAX: u32 = 24;

@@ -12,18 +12,21 @@
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+#[cfg(test)]
 use super::prepared::Prepared;
 use super::shingle::{Shingles, Width};
-use super::text::{AnalysisError, Text};
+use super::text::AnalysisError;
+#[cfg(test)]
+use super::text::Text;
 use super::vocabulary::Vocabulary;
 use super::work::{Work, real, share};
 
 /// The number of positions in a MinHash signature. 2 KiB per text gives a standard error of 0.032; halving that would take 8 KiB.
-pub const SIGNATURE_LEN: usize = 256;
+pub(crate) const SIGNATURE_LEN: usize = 256;
 
 /// The MinHash signature of a text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Signature {
+pub(crate) struct Signature {
     width_words: usize,
     seed: u64,
     shingles: usize,
@@ -34,7 +37,8 @@ pub struct Signature {
 impl Signature {
     /// Computes a text's signature over shingles of `width` words. Signatures are comparable only with the same width and seed.
     #[must_use]
-    pub fn of(text: &Text, width: Width, seed: u64, work: &mut Work) -> Self {
+    #[cfg(test)]
+    pub(crate) fn of(text: &Text, width: Width, seed: u64, work: &mut Work) -> Self {
         let mut vocabulary = Prepared::vocabulary(&[text], seed);
         let prepared = Prepared::of(text, &mut vocabulary, work);
         let shingles = Shingles::of(&prepared.words, width, seed, work);
@@ -74,7 +78,7 @@ impl Signature {
     ///
     /// # Errors
     /// [`AnalysisError::OtherSignature`] where widths, seeds or lengths differ.
-    pub fn similarity(&self, other: &Self) -> Result<Estimate, AnalysisError> {
+    pub(crate) fn similarity(&self, other: &Self) -> Result<Estimate, AnalysisError> {
         if (self.width_words, self.seed, self.minima.len())
             != (other.width_words, other.seed, other.minima.len())
         {
@@ -98,7 +102,7 @@ impl Signature {
 
 /// An estimated similarity.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Estimate {
+pub(crate) struct Estimate {
     /// The estimated Jaccard similarity of two texts, 0..1.
     pub value: f64,
     /// The similarity estimate's standard error. Two in three estimates are that close to the truth,

@@ -19,7 +19,7 @@ use crate::draft::ends_with_open_word;
 const CUT_OFF_MAX: f64 = 39.0;
 
 /// The maximum number of repeated passages in a report.
-pub const REPEATED_MAX: usize = 5;
+pub(crate) const REPEATED_MAX: usize = 5;
 /// The default threshold, as documented by the original service.
 pub const THRESHOLD_DEFAULT: f64 = 0.8;
 
@@ -128,9 +128,6 @@ pub struct QualityReport {
 }
 
 /// Counts a text's parts and measures how much of it repeats.
-///
-/// # Errors
-/// [`AnalysisError::BadThreshold`].
 pub fn analyze(text: &Text, options: &Options) -> Result<Analysis, AnalysisError> {
     options.check()?;
     let mut work = Work::default();
@@ -169,9 +166,6 @@ pub fn analyze(text: &Text, options: &Options) -> Result<Analysis, AnalysisError
 }
 
 /// Measures how well a text reads.
-///
-/// # Errors
-/// [`AnalysisError::BadThreshold`].
 pub fn quality(text: &Text, options: &Options) -> Result<QualityReport, AnalysisError> {
     options.check()?;
     let mut work = Work::default();

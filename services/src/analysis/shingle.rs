@@ -13,9 +13,9 @@ use super::vocabulary::Table;
 use super::work::{Work, share};
 
 /// The default number of words per shingle. Shorter shingles match by coincidence, and longer ones break at each changed word.
-pub const SHINGLE_WORDS_DEFAULT: usize = 3;
+pub(crate) const SHINGLE_WORDS_DEFAULT: usize = 3;
 /// The maximum number of words per shingle.
-pub const SHINGLE_WORDS_MAX: usize = 8;
+pub(crate) const SHINGLE_WORDS_MAX: usize = 8;
 
 /// The number of words per shingle, 1 to [`SHINGLE_WORDS_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,9 +13,9 @@ use super::work::{Work, share};
 
 /// The limit on distinct shingles in both texts together up to which similarity is exact. Exact counting is also linear, but needs
 /// both texts' shingles at once; above the limit, the estimate's error is negligible.
-pub const EXACT_SHINGLES_MAX: usize = 4096;
+pub(crate) const EXACT_SHINGLES_MAX: usize = 4096;
 /// The maximum number of common words in a report.
-pub const COMMON_WORDS_MAX: usize = 20;
+pub(crate) const COMMON_WORDS_MAX: usize = 20;
 
 /// The result of comparing two texts.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -50,9 +50,6 @@ pub struct CommonWord {
 }
 
 /// Compares two texts, ignoring case and accents.
-///
-/// # Errors
-/// [`AnalysisError::BadThreshold`].
 pub fn similarity(
     one: &Text,
     other: &Text,

@@ -5,7 +5,7 @@ use unicode_normalization::UnicodeNormalization;
 /// The minimum code points of a text, without surrounding whitespace. Scores of shorter texts are meaningless.
 pub const TEXT_CHARACTERS_MIN: usize = 10;
 /// The maximum code points of a text, as in the original service's schema. It bounds memory (about 40 bytes per code point) and time.
-pub const TEXT_CHARACTERS_MAX: usize = 50_000;
+pub(crate) const TEXT_CHARACTERS_MAX: usize = 50_000;
 
 /// An invalid text or analysis option.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -93,7 +93,8 @@ impl Text {
 
     /// The number of code points before normalization.
     #[must_use]
-    pub const fn code_points(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) const fn code_points(&self) -> usize {
         self.code_points
     }
 }

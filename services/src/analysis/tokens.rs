@@ -199,9 +199,10 @@ fn unit_after(after: &str) -> (Option<char>, usize) {
     let mut letters = rest.chars();
     if let Some(symbol) = letters.next().filter(|it| UNITS.contains(it)) {
         // In `3 $5` it belongs to the next figure.
-        return match is_spaced && letters.next().is_some_and(|it| it.is_ascii_digit()) {
-            true => (None, 0),
-            false => (Some(symbol), usize::from(is_spaced) + 1),
+        return if is_spaced && letters.next().is_some_and(|it| it.is_ascii_digit()) {
+            (None, 0)
+        } else {
+            (Some(symbol), usize::from(is_spaced) + 1)
         };
     }
     let rest = rest.to_lowercase();

@@ -24,9 +24,10 @@ fn is_rtl_letter(letter: char) -> bool {
 pub(crate) fn is_rtl(text: &str, within_rtl: bool) -> bool {
     let letters = || text.chars().filter(|letter| letter.is_alphabetic());
     let rtl = letters().filter(|letter| is_rtl_letter(*letter)).count();
-    match within_rtl {
-        true => 4 * rtl >= letters().count(),
-        false => 2 * rtl > letters().count(),
+    if within_rtl {
+        4 * rtl >= letters().count()
+    } else {
+        2 * rtl > letters().count()
     }
 }
 

@@ -15,17 +15,17 @@ use crate::analysis::{Text, language_tag};
 use crate::draft;
 
 /// Longest title or heading in characters: two lines of a page.
-pub const TITLE_CHARACTERS_MAX: usize = 300;
+pub(crate) const TITLE_CHARACTERS_MAX: usize = 300;
 /// The maximum number of sections.
 pub const SECTIONS_MAX: usize = 500;
 /// The limit on content bytes in all sections, about four hundred pages. It bounds every writer's time and memory.
-pub const CONTENT_BYTES_MAX: usize = 1 << 20;
+pub(crate) const CONTENT_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of metadata entries.
-pub const METADATA_MAX: usize = 32;
+pub(crate) const METADATA_MAX: usize = 32;
 /// The longest metadata key or company name, in characters.
-pub const NAME_CHARACTERS_MAX: usize = 64;
+pub(crate) const NAME_CHARACTERS_MAX: usize = 64;
 /// The longest metadata value, in characters.
-pub const VALUE_CHARACTERS_MAX: usize = 1000;
+pub(crate) const VALUE_CHARACTERS_MAX: usize = 1000;
 
 /// A document as a caller sends it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,7 +151,7 @@ pub(crate) fn is_spanish(language: &str) -> bool {
 
 /// A colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Colour {
+pub(crate) struct Colour {
     /// Red, 0..=255.
     pub red: u8,
     /// Green, 0..=255.
@@ -162,7 +162,7 @@ pub struct Colour {
 
 impl Colour {
     /// Dark blue, used if the branding has no colour. Its contrast with white is 11 to 1.
-    pub const DEFAULT: Self = Self {
+    pub(crate) const DEFAULT: Self = Self {
         red: 0x1b,
         green: 0x36,
         blue: 0x5d,
@@ -192,7 +192,7 @@ impl Colour {
 
     /// Six hexadecimal digits, without the `#`.
     #[must_use]
-    pub fn hex(self) -> String {
+    pub(crate) fn hex(self) -> String {
         format!("{:02x}{:02x}{:02x}", self.red, self.green, self.blue)
     }
 
@@ -201,7 +201,7 @@ impl Colour {
     /// # Source
     /// WCAG 2.2, definitions of contrast ratio and relative luminance.
     #[must_use]
-    pub fn contrast_with_white(self) -> f64 {
+    pub(crate) fn contrast_with_white(self) -> f64 {
         let linear = |part: u8| {
             let part = f64::from(part) / 255.0;
             if part <= 0.040_45 {

@@ -28,9 +28,6 @@ impl FileFormat {
     }
 
     /// Parses a format's name or extension, ignoring case.
-    ///
-    /// # Errors
-    /// [`ExportError::UnknownFormat`].
     pub fn parse(name: &str) -> Result<Self, ExportError> {
         let named = Self::all().find(|format| format.name().eq_ignore_ascii_case(name));
         named.map_or_else(|| Format::parse(name).map(Self::Text), Ok)
@@ -65,9 +62,6 @@ impl FileFormat {
     }
 
     /// Validates and parses a source for this format. For PPTX, every source is a presentation.
-    ///
-    /// # Errors
-    /// As [`Document::read`].
     pub fn read(self, mut source: Source) -> Result<Document, ExportError> {
         if self == Self::Pptx {
             source.document_type = Some(DocumentType::Presentation);
@@ -85,9 +79,6 @@ impl FileFormat {
     }
 
     /// Checks that the format shows every figure and every character of a document.
-    ///
-    /// # Errors
-    /// [`ExportError::FiguresChanged`] or [`ExportError::Unwritable`].
     pub fn check(self, document: &Document) -> Result<(), ExportError> {
         loss::check(document, self)
     }

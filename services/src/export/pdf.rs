@@ -25,7 +25,7 @@ use super::typeset::font::Fonts;
 use flow::Flow;
 
 /// The page limit. A mebibyte of prose is about four hundred pages; a document of empty paragraphs could have more.
-pub const PAGES_MAX: usize = 2000;
+pub(crate) const PAGES_MAX: usize = 2000;
 
 /// Writes a PDF.
 pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {

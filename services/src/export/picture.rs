@@ -53,9 +53,10 @@ impl Pictures {
         (self.attempts <= PICTURES_MAX && self.address_bytes <= ADDRESS_BYTES_MAX).then_some(())?;
         let bytes = Arc::new(STANDARD_NO_PAD.decode(data.trim_end_matches('=')).ok()?);
         let is_png = bytes.starts_with(b"\x89PNG");
-        let (extension, image) = match is_png {
-            true => ("png", Image::from_png(Arc::clone(&bytes).into(), true)),
-            false => ("jpeg", Image::from_jpeg(Arc::clone(&bytes).into(), true)),
+        let (extension, image) = if is_png {
+            ("png", Image::from_png(Arc::clone(&bytes).into(), true))
+        } else {
+            ("jpeg", Image::from_jpeg(Arc::clone(&bytes).into(), true))
         };
         let image = image.ok()?;
         let (width, height) = image.size();

@@ -37,13 +37,14 @@ pub(crate) fn of(document: &Document) -> (Slide<'_>, Vec<Slide<'_>>) {
                 && first.blocks.iter().all(is_text)
                 && section_text(first.blocks).len() <= SUBTITLE_BYTES_MAX
         });
-    let opening = match is_opening {
-        true => slides.remove(0),
-        false => Slide {
+    let opening = if is_opening {
+        slides.remove(0)
+    } else {
+        Slide {
             title,
             blocks: &[],
             notes: &[],
-        },
+        }
     };
     (opening, slides)
 }

@@ -5,7 +5,7 @@ use serde::{Serialize, Serializer};
 
 /// An instant, to the second, in UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stamp {
+pub(crate) struct Stamp {
     pub(crate) year: u16,
     pub(crate) month: u8,
     pub(crate) day: u8,

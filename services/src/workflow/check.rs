@@ -13,13 +13,13 @@ use super::problem::{Problem, ProblemKind};
 /// The maximum number of steps in a workflow.
 pub const STEPS_MAX: usize = 200;
 /// The maximum size of a definition as JSON. It is stored with each run.
-pub const DEFINITION_BYTES_MAX: usize = 256 * 1024;
+pub(crate) const DEFINITION_BYTES_MAX: usize = 256 * 1024;
 /// The maximum iterations of a loop, and the limit of one that names none.
 pub const ROUNDS_MAX: u64 = 1000;
 /// The maximum retries of a step.
 pub const RETRIES_MAX: u32 = 10;
 /// The maximum timeout of an attempt, in seconds (one day).
-pub const TIMEOUT_S_MAX: u64 = 86_400;
+pub(crate) const TIMEOUT_S_MAX: u64 = 86_400;
 const NAME_CHARACTERS_MAX: usize = 64;
 
 /// The type of a workflow step.
@@ -83,7 +83,7 @@ impl StepType {
 
     /// The fields of a step's output. A step that only leads to others has none.
     #[must_use]
-    pub const fn output_fields(self) -> &'static [&'static str] {
+    pub(crate) const fn output_fields(self) -> &'static [&'static str] {
         match self {
             Self::Task => &[
                 "agent",

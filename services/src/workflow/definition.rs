@@ -4,9 +4,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 /// The default number of retries of a step, as documented by the original service.
-pub const RETRIES_DEFAULT: u32 = 3;
+pub(crate) const RETRIES_DEFAULT: u32 = 3;
 /// The default timeout of a step in seconds, as documented by the original service.
-pub const TIMEOUT_S_DEFAULT: u64 = 300;
+pub(crate) const TIMEOUT_S_DEFAULT: u64 = 300;
 
 /// A workflow as a caller sends it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -24,9 +24,9 @@ use self::operand::Operand;
 pub(crate) use self::scope::{Scope, Unknown};
 
 /// Longest expression in bytes.
-pub const EXPRESSION_BYTES_MAX: usize = 1000;
+pub(crate) const EXPRESSION_BYTES_MAX: usize = 1000;
 /// The largest result in bytes of JSON. Outputs and parameters are stored with their run.
-pub const RESULT_BYTES_MAX: usize = 64 * 1024;
+pub(crate) const RESULT_BYTES_MAX: usize = 64 * 1024;
 /// The base cost of parsing and evaluating one byte of an expression, as the bytes that could be copied in the same time.
 const STEP_BYTES: usize = 1024;
 /// Deepest nesting of a parameter.

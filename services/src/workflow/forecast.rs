@@ -224,9 +224,10 @@ impl<'w, E: From<RunError>> Walk<'_, 'w, '_, E> {
     fn count(&mut self, step: &StepSource, place: &Place) -> Result<(), RunError> {
         self.visits += 1;
         self.executions += u32::from(place.is_certain);
-        match self.executions > EXECUTIONS_MAX {
-            true => Err(RunError::too_long(&step.name)),
-            false => Ok(()),
+        if self.executions > EXECUTIONS_MAX {
+            Err(RunError::too_long(&step.name))
+        } else {
+            Ok(())
         }
     }
 

@@ -16,11 +16,11 @@ use super::expression::ExpressionError;
 use super::transition::Transition;
 
 /// The maximum number of steps that a run starts, including loop iterations. It guarantees termination.
-pub const EXECUTIONS_MAX: u32 = 5000;
+pub(crate) const EXECUTIONS_MAX: u32 = 5000;
 /// The maximum number of concurrent branches.
-pub const BRANCHES_MAX: usize = 64;
+pub(crate) const BRANCHES_MAX: usize = 64;
 /// The limit on all outputs together, in bytes of JSON, since a run is stored as one entry.
-pub const OUTPUTS_BYTES_MAX: usize = 1 << 20;
+pub(crate) const OUTPUTS_BYTES_MAX: usize = 1 << 20;
 
 /// The status of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

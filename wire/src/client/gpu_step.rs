@@ -39,10 +39,10 @@ impl GpuStep {
     /// # Errors
     /// For an unknown step, for counts or sizes out of range, and for a body of another length.
     pub fn parse(body: &[u8]) -> Result<Option<Self>, Malformed> {
-        let [0, 0, 0, 0, _, ..] = body else {
+        let Some(mut body @ [_, ..]) = body.strip_prefix(&[0; size_of::<u32>()]) else {
             return Ok(None);
         };
-        let body = &mut &body[size_of::<u32>()..];
+        let body = &mut body;
         let version = body.try_get_u16_le()?;
         let number = body.try_get_u16_le()?;
         let gpu = array(body)?;

@@ -1,7 +1,6 @@
 //! Frame encoder. It never copies a payload.
 
-use bytes::buf::Chain;
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{BufMut as _, Bytes, BytesMut};
 use serde::Serialize;
 use ultrakv_base::{to_u64, to_usize};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
@@ -88,12 +87,6 @@ impl Encoded {
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         self.head.len() + self.payload.len() + self.trailer.len()
-    }
-
-    /// Returns the frame's pieces as one buffer that a vectored write takes together.
-    #[must_use]
-    pub fn into_buf(self) -> Chain<Chain<Bytes, Bytes>, Bytes> {
-        self.head.chain(self.payload).chain(self.trailer)
     }
 
     /// Returns the frame's pieces one after the other, for streams that take several buffers at once.

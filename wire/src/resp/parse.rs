@@ -9,7 +9,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use ultrakv_base::DebugUnwrap as _;
 
 /// The most arguments of a command, its name included.
-pub const ARGUMENTS_MAX: usize = 1 << 20;
+pub(crate) const ARGUMENTS_MAX: usize = 1 << 20;
 /// A parser keeps memory for this many arguments between commands.
 const KEPT_ARGUMENTS_MAX: usize = 256;
 const INLINE_BYTES_MAX: usize = 64 << 10;
@@ -154,7 +154,7 @@ impl Parser {
             return Ok(None);
         };
         let end = std::mem::take(&mut self.position) + offset;
-        let args = args(&input[..end]).ok_or(ParseError::Quotes)?;
+        let args = input.get(..end).and_then(args).ok_or(ParseError::Quotes)?;
         input.advance(end + 1);
         Ok(Some(Frame::Command(args)))
     }

@@ -21,9 +21,10 @@ impl Adaptive {
         let history = record.history();
         let value = record.value;
         Explanation {
-            class: match history.is_attachment() {
-                true => "attachment, in LRU order".to_owned(),
-                false => record::describe_class(history.class()),
+            class: if history.is_attachment() {
+                "attachment, in LRU order".to_owned()
+            } else {
+                record::describe_class(history.class())
             },
             score: f64::from(self.score_of(id.0, record)),
             because: vec![

@@ -399,12 +399,15 @@ fn block_larger_than_the_budget_does_not_stall_the_queue() {
     let mut fixture = Fixture::new(config());
     fixture.arrive(addresses(1, 0..3), None);
     let large = address(1, 0);
-    fixture.locate(|block| match *block == large {
-        true => BlockLocation::There {
-            link: LINK,
-            bytes: 1 << 40,
-        },
-        false => REMOTE,
+    fixture.locate(|block| {
+        if *block == large {
+            BlockLocation::There {
+                link: LINK,
+                bytes: 1 << 40,
+            }
+        } else {
+            REMOTE
+        }
     });
     assert_eq!(fixture.fetched().len(), 0, "and too slow to load besides");
     fixture.arrive(addresses(2, 0..3), None);

@@ -8,6 +8,8 @@
 //! Ids are big-endian, as they are printed. Fields that an op does not use are zero, so each update has exactly one encoding. A
 //! report is a record that gives the number of change records that follow it.
 
+#![warn(clippy::indexing_slicing)]
+
 use ultrakv_base::DebugUnwrap as _;
 use ultrakv_wire::{BootId, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
@@ -21,7 +23,7 @@ pub const BATCH_BYTES_MAX: usize = 63 * 1024;
 pub const BATCH_RECORDS_MAX: usize = (BATCH_BYTES_MAX - HEAD_BYTES) / RECORD_BYTES;
 
 /// The size of one record in a directory batch, in bytes.
-pub const RECORD_BYTES: usize = 48;
+pub(crate) const RECORD_BYTES: usize = 48;
 const HEAD_BYTES: usize = 16;
 const MAGIC: [u8; 4] = *b"UKVD";
 const VERSION: u16 = 1;

@@ -105,13 +105,13 @@ impl Form {
 
     /// Encodes the form as a record's byte: tier in the two lowest bits, codec in the next four.
     #[must_use]
-    pub const fn to_byte(self) -> u8 {
+    pub(crate) const fn to_byte(self) -> u8 {
         self.0
     }
 
     /// The form of a record's byte; `None` when the two highest bits are not zero.
     #[must_use]
-    pub const fn from_byte(byte: u8) -> Option<Self> {
+    pub(crate) const fn from_byte(byte: u8) -> Option<Self> {
         if byte < CODECS << 2 {
             Some(Self(byte))
         } else {

@@ -16,7 +16,7 @@ use super::key::{DirectoryKey, Form};
 use super::table::{Entry, Table};
 
 /// Maximum holders listed for one block. Readers are never sent to further holders.
-pub const HOLDERS_MAX: usize = 32;
+pub(crate) const HOLDERS_MAX: usize = 32;
 
 const IN_ROW: usize = 4;
 

@@ -10,6 +10,8 @@
 //!
 //! Integers are little-endian, keys and ids big-endian.
 
+#![warn(clippy::indexing_slicing)]
+
 use std::sync::Arc;
 
 use ultrakv_base::DebugUnwrap as _;
@@ -28,7 +30,7 @@ use super::partition::{HOLDERS_MAX, Holder, Partition};
 use super::table::Entry;
 
 /// The most bytes of one chunk of a snapshot.
-pub const SNAPSHOT_CHUNK_BYTES_MAX: usize = 512 * 1024;
+pub(crate) const SNAPSHOT_CHUNK_BYTES_MAX: usize = 512 * 1024;
 
 const MAGIC: [u8; 4] = *b"UKVS";
 const VERSION: u16 = 1;

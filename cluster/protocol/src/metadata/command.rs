@@ -263,7 +263,7 @@ impl Command {
     /// The version that a binary must support to read this command. A binary that does not support the version that the command
     /// sets stops here, not at a later entry.
     #[must_use]
-    pub const fn readable_since(&self) -> u16 {
+    pub(crate) const fn readable_since(&self) -> u16 {
         match self {
             Self::Found(found) => found.version,
             Self::VersionRaise { to, .. } => *to,

@@ -6,6 +6,8 @@
 //! "UM" · version u16 · count u16 · count × (length u32 · MessagePack)      all little-endian
 //! ```
 
+#![warn(clippy::indexing_slicing)]
+
 use super::COMMANDS_VERSION;
 use super::command::Command;
 use crate::directory;

@@ -161,9 +161,10 @@ impl View {
         let may_leave = !sick.is_empty()
             && !record.ownership.in_sync.is_empty()
             && record.targets.iter().any(is_healthy);
-        Some(match may_leave {
-            true => SlotTarget::new(&record.targets, is_healthy),
-            false => record.target(self.members()),
+        Some(if may_leave {
+            SlotTarget::new(&record.targets, is_healthy)
+        } else {
+            record.target(self.members())
         })
     }
 

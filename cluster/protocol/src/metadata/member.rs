@@ -215,7 +215,7 @@ impl Members {
 
     /// Whether this is the current incarnation of a *shard* whose member is joining, up or draining.
     #[must_use]
-    pub fn is_alive_shard(&self, shard: Incarnation) -> bool {
+    pub(crate) fn is_alive_shard(&self, shard: Incarnation) -> bool {
         self.is_alive(shard.node) && self.has_shard(shard)
     }
 

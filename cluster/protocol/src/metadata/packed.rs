@@ -1,5 +1,7 @@
 //! A serde `with` adapter that encodes a list of ids as one byte string, since a command can name thousands of them.
 
+#![warn(clippy::indexing_slicing)]
+
 use std::fmt;
 use std::marker::PhantomData;
 

@@ -119,7 +119,7 @@ impl Erasure {
 
     /// The domain, if this was made by [`Self::clearing`].
     #[must_use]
-    pub fn cleared_domain(&self) -> Option<DomainTag> {
+    pub(crate) fn cleared_domain(&self) -> Option<DomainTag> {
         if self.user == EVERYONE {
             self.domain
         } else {

@@ -173,13 +173,8 @@ impl Keyring {
         self.secret.tag(generation)
     }
 
-    /// A caller's present domain, and then those of the earlier generations, newest first.
-    pub fn all_effective(&self, salt: &[u8]) -> impl Iterator<Item = EffectiveDomain> {
-        self.all_key_sources().map(|keys| keys.effective(salt))
-    }
-
     /// The present source of the domain's keys, and then those of the earlier generations, newest first.
-    pub fn all_key_sources(&self) -> impl Iterator<Item = KeySource> {
+    pub(crate) fn all_key_sources(&self) -> impl Iterator<Item = KeySource> {
         let generations = (0..=self.generation).rev();
         let own = generations.map(|generation| KeySource {
             secret: self.secret,

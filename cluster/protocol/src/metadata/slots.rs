@@ -184,7 +184,7 @@ impl Slots {
     }
 
     /// The slot ranges that may differ between two views; all other slots are equal. Compares only chunk pointers.
-    pub fn changed_chunks<'a>(
+    pub(crate) fn changed_chunks<'a>(
         old: &'a Self,
         new: &'a Self,
     ) -> impl Iterator<Item = Range<u16>> + 'a {

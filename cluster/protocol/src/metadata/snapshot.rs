@@ -8,6 +8,8 @@
 //! second value there, once it has begun. Kind 3 holds the slots and kind 1 the directory; both are absent before the cluster is founded.
 //! One chunk of kind 2 ends the snapshot.
 
+#![warn(clippy::indexing_slicing)]
+
 use std::sync::Arc;
 
 use ultrakv_base::DebugUnwrap as _;

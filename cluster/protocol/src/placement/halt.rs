@@ -10,7 +10,7 @@ use crate::metadata::Slots;
 /// Returns targets under which only missing copies move. A slot's current replicas keep it, the owner first, and planned targets
 /// are kept only to reach the planned number of copies.
 #[must_use]
-pub fn halted(nodes: &[PlanNode], slots: &Slots) -> Vec<Targets> {
+pub(crate) fn halted(nodes: &[PlanNode], slots: &Slots) -> Vec<Targets> {
     let eligible = eligible(nodes);
     let halt = |present: &Targets, holders: Vec<NodeId>| {
         let holders = holders.into_iter().filter(|node| eligible.contains(node));
@@ -22,9 +22,10 @@ pub fn halted(nodes: &[PlanNode], slots: &Slots) -> Vec<Targets> {
             }
         }
         // A slot without any eligible replica or target keeps its planned targets.
-        match next.is_empty() || next == **present {
-            true => Targets::clone(present),
-            false => next.into(),
+        if next.is_empty() || next == **present {
+            Targets::clone(present)
+        } else {
+            next.into()
         }
     };
     let records = slots.iter().map(|(_, record)| record);
@@ -39,7 +40,7 @@ pub fn halted(nodes: &[PlanNode], slots: &Slots) -> Vec<Targets> {
 /// Whether a plan gives every slot as many copies as are wanted and there are nodes for, all of them at nodes that may hold
 /// them.
 #[must_use]
-pub fn is_fully_replicated(nodes: &[PlanNode], copies: usize, present: &[Targets]) -> bool {
+pub(crate) fn is_fully_replicated(nodes: &[PlanNode], copies: usize, present: &[Targets]) -> bool {
     let eligible = eligible(nodes);
     let ready = nodes.iter().filter(|node| node.share == Share::Full);
     let wanted = copies.min(ready.count());

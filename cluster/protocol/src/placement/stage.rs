@@ -19,7 +19,7 @@ const NODE_BYTES: usize = 16;
 /// They may be proposed one by one or together. If another proposer stages in between, the remaining commands are stale, and the
 /// next plan continues from the part that was staged.
 #[must_use]
-pub fn stages(plan: u64, present: &[Targets], next: &[Targets]) -> Vec<SlotsStage> {
+pub(crate) fn stages(plan: u64, present: &[Targets], next: &[Targets]) -> Vec<SlotsStage> {
     let differs = |at: &usize| present.get(*at) != next.get(*at);
     let first = (0..next.len()).find(differs);
     let last = (0..next.len()).rev().find(differs);

@@ -31,9 +31,6 @@ pub trait Store {
     -> Result<(), Full>;
 
     /// Applies the changes of one commit, which share a version.
-    ///
-    /// # Errors
-    /// As [`Store::apply`].
     fn apply_all(
         &mut self,
         parts: &[(Key, Change)],

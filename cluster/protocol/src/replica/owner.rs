@@ -377,7 +377,7 @@ impl Replica {
 
     /// Whether this is the slot's only replica, serving and with nothing in progress, so that a write is committed at once.
     #[must_use]
-    pub fn is_sole(&self) -> bool {
+    pub(crate) fn is_sole(&self) -> bool {
         let Role::Owner(owner) = &self.role else {
             return false;
         };

@@ -106,7 +106,7 @@ impl SledDisk {
     ///
     /// # Errors
     /// When the folder cannot be listed.
-    pub fn blob_count(&self) -> Result<usize, DiskError> {
+    pub(crate) fn blob_count(&self) -> Result<usize, DiskError> {
         match fs::read_dir(self.path.join("blobs")) {
             Ok(files) => Ok(files.count()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),

@@ -38,10 +38,4 @@ impl LogError {
             Self::Closed => "raft_log_closed",
         }
     }
-
-    /// Whether this error requires the node to rejoin under a new Raft id, because it may have forgotten a vote.
-    #[must_use]
-    pub const fn must_rejoin(&self) -> bool {
-        matches!(self, Self::Disk(_) | Self::Corrupt { .. })
-    }
 }

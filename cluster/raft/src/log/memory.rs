@@ -11,12 +11,12 @@ use super::{Disk, DiskError};
 
 /// Items in memory only; "durable" for as long as the process lives.
 #[derive(Debug, Default)]
-pub struct MemoryDisk(Mutex<BTreeMap<Vec<u8>, Vec<u8>>>);
+pub(crate) struct MemoryDisk(Mutex<BTreeMap<Vec<u8>, Vec<u8>>>);
 
 impl MemoryDisk {
     /// Creates an empty disk.
     #[must_use]
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::default()
     }
 }

@@ -34,7 +34,7 @@ const PROBE_TIME_MAX: Duration = Duration::from_millis(500);
 type Steps = Vec<(Vec<Pair>, Vec<Vec<u8>>)>;
 
 /// Logs, votes, the commit point and the purge point of one member.
-pub struct LogStore {
+pub(crate) struct LogStore {
     disk: Arc<dyn Disk>,
     tail: Arc<Tail>,
     first: Arc<AtomicU64>,
@@ -57,8 +57,8 @@ impl LogStore {
     /// Opens or creates the sled store in a directory and verifies every entry. Does blocking I/O.
     ///
     /// # Errors
-    /// If the directory cannot be used or an entry is corrupt; see [`LogError::must_rejoin`].
-    pub fn open(path: &Path, entropy: &Entropy, clock: Clock) -> Result<Self, LogError> {
+    /// If the directory cannot be used or an entry is corrupt.
+    pub(crate) fn open(path: &Path, entropy: &Entropy, clock: Clock) -> Result<Self, LogError> {
         let disk = SledDisk::open(path)?;
         match disk.blob_count()? {
             0 => Self::open_on(Arc::new(disk), entropy, clock),
@@ -69,10 +69,11 @@ impl LogStore {
     }
 
     /// Opens a store on any disk. Does blocking I/O.
-    ///
-    /// # Errors
-    /// As [`LogStore::open`].
-    pub fn open_on(disk: Arc<dyn Disk>, entropy: &Entropy, clock: Clock) -> Result<Self, LogError> {
+    pub(crate) fn open_on(
+        disk: Arc<dyn Disk>,
+        entropy: &Entropy,
+        clock: Clock,
+    ) -> Result<Self, LogError> {
         let disk_id = identify(&*disk, entropy)?;
         read::<Option<Vote>>(&*disk, KEY_VOTE)?.ok_or_else(|| LogError::Corrupt {
             what: "its vote is missing".to_owned(),
@@ -94,33 +95,24 @@ impl LogStore {
 
     /// The random id generated when the store was created: the part of [`crate::types::RaftId`] that changes when a disk is lost.
     #[must_use]
-    pub const fn disk_id(&self) -> u64 {
+    pub(crate) const fn disk_id(&self) -> u64 {
         self.disk_id
     }
 
     /// The last entry that was purged from the log because a snapshot covers it.
     #[must_use]
-    pub const fn purged(&self) -> Option<LogId> {
+    pub(crate) const fn purged(&self) -> Option<LogId> {
         self.purged
     }
 
     /// Returns the flush latency histogram.
     #[must_use]
-    pub fn flush_stats(&self) -> FlushStats {
+    pub(crate) fn flush_stats(&self) -> FlushStats {
         self.writer.stats()
     }
 
-    /// Measures the disk, and warns when elections would suffer from it: p99.9 of a flush must stay under half of the shortest election
-    /// timeout. The call blocks for up to about half a second.
-    ///
-    /// # Errors
-    /// When the disk fails.
-    pub fn probe(&self, clock: &Clock, election_timeout_min: Duration) -> Result<bool, LogError> {
-        self.probe_within(clock, election_timeout_min / 2)
-    }
-
     /// Measures the disk, and warns unless p99.9 of a flush stays under `limit`. The call blocks for up to about half a second.
-    pub(crate) fn probe_within(&self, clock: &Clock, limit: Duration) -> Result<bool, LogError> {
+    pub(crate) fn probe(&self, clock: &Clock, limit: Duration) -> Result<bool, LogError> {
         let probing = clock.stopwatch();
         for round in 0..PROBES_MAX {
             let value = seal(KEY_PROBE, &round)?;

@@ -42,7 +42,7 @@ struct Job {
 
 /// Histogram of flush latencies, with power-of-two buckets.
 #[derive(Clone, Debug, Default)]
-pub struct FlushStats {
+pub(crate) struct FlushStats {
     buckets: [u64; BUCKETS],
 }
 
@@ -57,13 +57,13 @@ impl FlushStats {
 
     /// How many flushes were measured.
     #[must_use]
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.buckets.iter().sum()
     }
 
     /// Returns the flush latency in µs at a quantile given in thousandths, rounded up to a power of two, or 0 without samples.
     #[must_use]
-    pub fn under_us(&self, per_mille: u64) -> u64 {
+    pub(crate) fn under_us(&self, per_mille: u64) -> u64 {
         let wanted = (self.count() * per_mille).div_ceil(1000);
         let mut seen = 0;
         for (bits, count) in self.buckets.iter().enumerate() {

@@ -139,10 +139,11 @@ impl Inner {
             .flat_map(|holder| path.chunks(NAMES_MAX).map(move |blocks| (holder, blocks)))
             .collect::<Vec<_>>()
         {
-            let held = match self.is_unavailable(holder.node()) {
+            let held = if self.is_unavailable(holder.node()) {
                 // It may come back with its copy, but a drain does not rely on that.
-                true => vec![u8::from(!view.is_draining); blocks.len()],
-                false => self.probe(holder.node(), tag, blocks).await,
+                vec![u8::from(!view.is_draining); blocks.len()]
+            } else {
+                self.probe(holder.node(), tag, blocks).await
             };
             for (block, _) in blocks.iter().zip(held).filter(|(_, held)| *held == 1) {
                 plan.probed.entry(block.key).or_default().push(*holder);
@@ -326,10 +327,12 @@ impl Inner {
         // A named block's first target gets a copy even if there are enough copies.
         let owed = usize::from(owner.is_some() && wanted.first().copied() == owner);
         wanted.truncate(parts.options.copies.max(1).saturating_sub(held).max(owed));
-        match wanted.is_empty() {
-            true if is_alone => Verdict::Stuck,
-            true => Verdict::Fine,
-            false => Verdict::Copy(wanted),
+        if !wanted.is_empty() {
+            Verdict::Copy(wanted)
+        } else if is_alone {
+            Verdict::Stuck
+        } else {
+            Verdict::Fine
         }
     }
 }

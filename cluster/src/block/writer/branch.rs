@@ -68,13 +68,12 @@ impl ChainWriter {
             return Ok(writer);
         }
         let chain = chain.get(..=first).unwrap_or(chain);
-        let mut survey = match first == 0 || writer.has_parent {
-            true => router.survey_parent(chain, first, writer.has_parent),
-            false => {
-                router
-                    .survey_remote_parent(domain, chain, first, deadline)
-                    .await?
-            }
+        let mut survey = if first == 0 || writer.has_parent {
+            router.survey_parent(chain, first, writer.has_parent)
+        } else {
+            router
+                .survey_remote_parent(domain, chain, first, deadline)
+                .await?
         };
         if let Some(parent) = first.checked_sub(1)
             && let Some(address) = chain.get(parent)

@@ -16,7 +16,7 @@ use ultrakv_wire::NodeId;
 
 /// A slot's committed ownership and its target in the plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SlotState {
+pub(crate) struct SlotState {
     /// The slot's number.
     pub slot: u16,
     /// The committed ownership of the slot's entries.
@@ -27,7 +27,7 @@ pub struct SlotState {
 
 /// The live members and retired domains, according to the metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LiveMembers {
+pub(crate) struct LiveMembers {
     /// The incarnations of this node's shards that the metadata lists, by shard.
     pub incarnations: BTreeMap<usize, BootId>,
     /// Nodes that may be given slots.

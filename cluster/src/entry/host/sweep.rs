@@ -71,9 +71,10 @@ impl Sweep {
                 }
                 return true;
             };
-            let dropped = match self.is_cached_only {
-                true => entries.remove_cached(at, &self.tag.0, left),
-                false => entries.remove_beginning(at, &self.tag.0, left),
+            let dropped = if self.is_cached_only {
+                entries.remove_cached(at, &self.tag.0, left)
+            } else {
+                entries.remove_beginning(at, &self.tag.0, left)
             };
             self.dropped += dropped;
             left = left.saturating_sub(to_usize(dropped));

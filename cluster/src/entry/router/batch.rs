@@ -141,9 +141,6 @@ impl EntryRouter {
     }
 
     /// Reads the versions of entries without their values. An absent key's is [`super::super::Version::is_absent`].
-    ///
-    /// # Errors
-    /// As [`Self::get`].
     pub async fn versions(
         &self,
         domain: &Domain,

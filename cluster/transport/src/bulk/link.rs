@@ -389,9 +389,10 @@ impl Link {
         let in_progress = InFlightGuard::begin(&shared.inbound);
         let responder = &*shared.responder;
         let limit = shared.limits.answer_within;
-        let response = match shared.is_stopping() {
-            true => Err(stopping()),
-            false => respond(responder, &shared.meters, limit, self.peer, request).await,
+        let response = if shared.is_stopping() {
+            Err(stopping())
+        } else {
+            respond(responder, &shared.meters, limit, self.peer, request).await
         };
         let kind = Kind::Answer;
         let response = response.map(Gathered::into_message);

@@ -380,9 +380,10 @@ async fn serve_early(
         return Err(WireError::Checksum.into());
     }
     shared.meters.bytes_in.increment(bytes);
-    match reply(shared, channel, node, envelope.request, response).await {
-        true => Ok(true),
-        false => Err(ReadError::Lost("the response was not sent".to_owned())),
+    if reply(shared, channel, node, envelope.request, response).await {
+        Ok(true)
+    } else {
+        Err(ReadError::Lost("the response was not sent".to_owned()))
     }
 }
 

@@ -36,9 +36,6 @@ pub struct Authority {
 
 impl Authority {
     /// Creates a new authority, and returns it with its certificate and key.
-    ///
-    /// # Errors
-    /// If the underlying cryptography library fails.
     pub fn create(cluster: ClusterName, now: UnixMs) -> Result<(Self, Issued), CertsError> {
         let key = generate_key()?;
         let key_pem = key.serialize_pem();
@@ -81,17 +78,11 @@ impl Authority {
     }
 
     /// Generates a key and signs a certificate for it.
-    ///
-    /// # Errors
-    /// If the underlying cryptography library fails.
     pub fn issue(&self, subject: &Subject, days: u32, now: UnixMs) -> Result<Issued, CertsError> {
         self.issue_with_hosts(subject, &[], days, now)
     }
 
     /// As [`Self::issue`], for a certificate that a listener can also present to clients that dial these names or addresses.
-    ///
-    /// # Errors
-    /// If the underlying cryptography library fails.
     pub fn issue_with_hosts(
         &self,
         subject: &Subject,

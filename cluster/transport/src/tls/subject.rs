@@ -76,7 +76,7 @@ impl Subject {
 
     /// The one subject of a certificate; none when it has no such URI, or more than one URI.
     #[must_use]
-    pub fn of_certificate(der: &[u8]) -> Option<(ClusterName, Self)> {
+    pub(crate) fn of_certificate(der: &[u8]) -> Option<(ClusterName, Self)> {
         let (rest, certificate) = X509Certificate::from_der(der).ok()?;
         if !rest.is_empty() {
             return None;

@@ -111,9 +111,10 @@ async fn read_body(
     }
     let Document(json) = if is_json && endpoint.route.action.keeps_long_numbers() {
         let RawJson(bytes) = RawJson::from_request(request, &()).await?;
-        match bytes.is_empty() {
-            true => Document::default(),
-            false => parse_json(&long_numbers::wrap(&bytes))?,
+        if bytes.is_empty() {
+            Document::default()
+        } else {
+            parse_json(&long_numbers::wrap(&bytes))?
         }
     } else {
         JsonOrDefault::from_request(request, &()).await?.0

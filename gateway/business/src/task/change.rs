@@ -58,10 +58,7 @@ impl Tasks {
     }
 
     /// Creates a task with a given id. A repeated call creates no second task, even if the first has ended.
-    ///
-    /// # Errors
-    /// As [`Tasks::create`].
-    pub async fn create_as(
+    pub(crate) async fn create_as(
         &self,
         service: &str,
         id: TaskId,
@@ -123,9 +120,6 @@ impl Tasks {
     }
 
     /// Records work that was done within a request as a completed task, so that it is listed with the others.
-    ///
-    /// # Errors
-    /// As [`Tasks::create`].
     pub async fn record(
         &self,
         service: &str,
@@ -306,7 +300,7 @@ impl Tasks {
     ///
     /// # Errors
     /// If the entry store is unavailable.
-    pub async fn set_halted(
+    pub(crate) async fn set_halted(
         &self,
         service: &str,
         is_halted: bool,
@@ -327,7 +321,11 @@ impl Tasks {
     ///
     /// # Errors
     /// If the entry store is unavailable.
-    pub async fn is_halted(&self, service: &str, deadline: Deadline) -> Result<bool, TaskError> {
+    pub(crate) async fn is_halted(
+        &self,
+        service: &str,
+        deadline: Deadline,
+    ) -> Result<bool, TaskError> {
         let found = self
             .inner
             .records

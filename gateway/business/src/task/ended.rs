@@ -12,7 +12,7 @@ use super::id::TaskId;
 use super::task_record::{Status, TaskRecord};
 
 /// The maximum length of a service's list of ended tasks. A full list is one entry of about 60 KiB.
-pub const ENDED_MAX: usize = 400;
+pub(crate) const ENDED_MAX: usize = 400;
 /// The fewest rows that leave a full list at once, since each change rewrites it.
 const LEAVING_MIN: usize = 16;
 /// The most business areas that the task totals count separately; further ones count as `other`.

@@ -33,7 +33,7 @@ pub enum Quality {
 impl Quality {
     /// The lowest overall score that meets this quality level.
     #[must_use]
-    pub const fn score_min(self) -> f64 {
+    pub(crate) const fn score_min(self) -> f64 {
         match self {
             Self::Basic => 0.0,
             Self::Standard => 0.5,

@@ -20,7 +20,7 @@ use super::id::TaskId;
 
 /// The maximum number of queued or running tasks of a service. A row takes about 250 bytes, so a full index is a tenth of the
 /// maximum entry size.
-pub const OPEN_MAX: usize = 256;
+pub(crate) const OPEN_MAX: usize = 256;
 
 /// The index row of a queued or running task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -100,12 +100,11 @@ impl Tasks {
         deadline: Deadline,
     ) -> Result<Vec<TaskId>, TaskError> {
         let (open, over) = self.lists(service, deadline).await?;
-        let mut ids = match over.is_complete() {
-            true => Vec::new(),
-            false => {
-                self.archived(service, |task| filter.matches(task), deadline)
-                    .await?
-            }
+        let mut ids = if over.is_complete() {
+            Vec::new()
+        } else {
+            self.archived(service, |task| filter.matches(task), deadline)
+                .await?
         };
         let open = open
             .open()

@@ -70,10 +70,9 @@ use ultrakv_cluster::{ClusterHandle, Incarnation, NodeId};
 
 use self::actor::{TaskActor, TaskMessage};
 pub use self::change::NewTask;
-pub use self::ended::{ENDED_MAX, Totals};
+pub use self::ended::Totals;
 pub use self::error::TaskError;
 pub use self::id::TaskId;
-pub use self::index::OPEN_MAX;
 pub use self::list::{TaskFilter, TaskPage};
 pub use self::records::PAYLOAD_BYTES_MAX;
 pub(crate) use self::records::{Decision, RecordRef, Records};
@@ -83,7 +82,7 @@ pub use self::work::{Job, Listener, OutputFile, Stop, TaskOutput, Work};
 /// The interval at which a node polls the task indexes. An idle node costs one small read per service and poll.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Tasks of one service that one node runs at the same time.
-pub const RUNNING_SERVICE_MAX: usize = 4;
+pub(crate) const RUNNING_SERVICE_MAX: usize = 4;
 /// Tasks that one node runs at the same time. Their generations use the same generation slots as all other requests.
 pub const RUNNING_NODE_MAX: usize = 16;
 /// The tasks in a service's ended list may use a node's entry capacity divided by this.

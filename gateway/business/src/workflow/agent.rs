@@ -1,27 +1,10 @@
-//! Runs one capability of an agent by prompting the model.
+//! Finds an agent's capability, and builds the order that runs it.
 
 use serde_json::{Map, Value};
-use ultrakv_actors::clock::Deadline;
-use ultrakv_gateway_core::auth::Payer;
 use ultrakv_services::agents::{AGENTS, Agent, Capability, OutputLanguage, agent, prompt_in};
 
 use crate::task::Fault;
-use crate::task::document::{FullOrder, Writer, Written};
-
-/// A request to run one capability of an agent.
-#[derive(Clone, Debug)]
-pub struct AgentRequest<'a> {
-    /// The capability to run, which also identifies the agent.
-    pub capability: &'static Capability,
-    /// The capability's inputs.
-    pub inputs: &'a Map<String, Value>,
-    /// The language of the response.
-    pub tongue: OutputLanguage,
-    /// The most tokens that the agent may generate.
-    pub max_length: Option<u32>,
-    /// The caller whose quotas are charged for the computed tokens.
-    pub payer: Option<Payer>,
-}
+use crate::task::document::FullOrder;
 
 /// Finds a built-in agent by its id, or else by its business area.
 #[must_use]
@@ -51,24 +34,6 @@ pub fn capability(agent_name: &str, name: &str) -> Result<&'static Capability, F
         let detail = format!("`{}` has no capability `{}`", agent.id, cut(name));
         Fault::new("capability_unknown", detail).hint(format!("use one of: {}", known.join(", ")))
     })
-}
-
-/// Runs an agent's capability, and returns the generated text.
-///
-/// # Errors
-/// When inputs are missing or unknown, or as [`Writer::write`].
-pub async fn run_capability(
-    writer: &Writer,
-    service: &str,
-    request: AgentRequest<'_>,
-    deadline: Deadline,
-) -> Result<Written, Fault> {
-    let order = FullOrder {
-        max_length: request.max_length,
-        payer: request.payer,
-        ..order(request.capability, request.inputs, Some(request.tongue))?
-    };
-    writer.write_full(service, order, deadline, |_| {}).await
 }
 
 /// The order that runs a capability, in the preferred language or else in that of the inputs.

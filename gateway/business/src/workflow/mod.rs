@@ -27,6 +27,7 @@ mod store;
 
 pub use self::driver::{Order, WORKFLOW, Workflows, run_of};
 pub use self::step::Steps;
-pub use self::store::{StoredWorkflow, WORKFLOWS_MAX, WorkflowStore};
+pub(crate) use self::store::WORKFLOWS_MAX;
+pub(crate) use self::store::{StoredWorkflow, WorkflowStore};
 
 pub(crate) use self::driver::{RunOptions, StoredOrder};

@@ -91,9 +91,12 @@ pub(super) fn read(
         resolved.values.insert(name.clone(), stand_in(name));
     }
     let is_known = |name: &str| !resolved.unknown.contains(name);
-    let path_at = |target: &str, path: &str| match is_known("target") {
-        true => path_below(outbound, target, path),
-        false => Ok(path.to_owned()),
+    let path_at = |target: &str, path: &str| {
+        if is_known("target") {
+            path_below(outbound, target, path)
+        } else {
+            Ok(path.to_owned())
+        }
     };
     match step_type {
         StepType::Task => {

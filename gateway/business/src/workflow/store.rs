@@ -8,11 +8,11 @@ use ultrakv_services::workflow::Definition;
 use crate::task::{Decision, RecordRef, TaskError, TaskId, Tasks};
 
 /// Most workflows that a service keeps.
-pub const WORKFLOWS_MAX: usize = 200;
+pub(crate) const WORKFLOWS_MAX: usize = 200;
 
 /// A stored workflow.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct StoredWorkflow {
+pub(crate) struct StoredWorkflow {
     /// The workflow's id.
     pub id: TaskId,
     /// The workflow's definition.
@@ -27,14 +27,14 @@ pub struct StoredWorkflow {
 
 /// The workflows of all services.
 #[derive(Clone)]
-pub struct WorkflowStore {
+pub(crate) struct WorkflowStore {
     tasks: Tasks,
 }
 
 impl WorkflowStore {
     /// Creates a workflow store that uses a task store's records.
     #[must_use]
-    pub const fn new(tasks: Tasks) -> Self {
+    pub(crate) const fn new(tasks: Tasks) -> Self {
         Self { tasks }
     }
 
@@ -42,7 +42,7 @@ impl WorkflowStore {
     ///
     /// # Errors
     /// [`TaskError::ShelfFull`], or if the entry store is unavailable.
-    pub async fn add(
+    pub(crate) async fn add(
         &self,
         service: &str,
         definition: Definition,
@@ -88,7 +88,7 @@ impl WorkflowStore {
     ///
     /// # Errors
     /// [`TaskError::WorkflowMissing`], or if the entry store is unavailable.
-    pub async fn get(
+    pub(crate) async fn get(
         &self,
         service: &str,
         id: TaskId,
@@ -106,7 +106,7 @@ impl WorkflowStore {
     ///
     /// # Errors
     /// If the entry store is unavailable.
-    pub async fn list(
+    pub(crate) async fn list(
         &self,
         service: &str,
         deadline: Deadline,
@@ -130,7 +130,7 @@ impl WorkflowStore {
     ///
     /// # Errors
     /// [`TaskError::WorkflowMissing`], or if the entry store is unavailable.
-    pub async fn note_run(
+    pub(crate) async fn note_run(
         &self,
         service: &str,
         (id, run): (TaskId, TaskId),
@@ -162,7 +162,7 @@ impl WorkflowStore {
     ///
     /// # Errors
     /// [`TaskError::WorkflowMissing`], or if the entry store is unavailable.
-    pub async fn delete(
+    pub(crate) async fn delete(
         &self,
         service: &str,
         id: TaskId,

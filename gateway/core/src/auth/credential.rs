@@ -5,7 +5,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use crate::problem::Problem;
 
 /// An alternative header for the token, for when `authorization` is in use for something else.
-pub const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
+pub(crate) const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 
 /// Whether a header carries a credential or is otherwise meant only for this node, such as a salt or a signature.
 pub fn is_for_us(name: &HeaderName) -> bool {

@@ -142,7 +142,7 @@ impl ScopeItem {
     ///
     /// # Errors
     /// [`ScopeError`] for a malformed quota. Ignoring it would let its holder use more than was intended.
-    pub fn among_others(text: &str) -> Result<Option<Self>, ScopeError> {
+    pub(crate) fn among_others(text: &str) -> Result<Option<Self>, ScopeError> {
         match text.parse() {
             Ok(item) => Ok(Some(item)),
             Err(error) if holds_rate(text) => Err(error),

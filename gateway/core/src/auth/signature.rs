@@ -81,9 +81,6 @@ impl SignerFileError {
 
 impl Signers {
     /// Reads a file of signers.
-    ///
-    /// # Errors
-    /// [`SignerFileError`].
     pub(crate) fn read(path: &Path) -> Result<Self, SignerFileError> {
         let text = text::read(path, FILE_BYTES_MAX)
             .map_err(|error| SignerFileError::Unreadable(format!("{}: {error}", path.display())))?;

@@ -18,10 +18,10 @@ use ultrakv_config::{Origin, Warning, text};
 use super::scope::{ScopeError, ScopeItem, Scopes};
 
 /// The minimum length of a token: 16 characters of base64 are 96 bits.
-pub const TOKEN_CHARS_MIN: usize = 16;
+pub(crate) const TOKEN_CHARS_MIN: usize = 16;
 
 /// The stable name of the warning about a file that others may read.
-pub const MODE_CODE: &str = "auth.token_file_mode";
+pub(crate) const MODE_CODE: &str = "auth.token_file_mode";
 
 /// The largest token file that is read.
 const FILE_BYTES_MAX: u64 = 1 << 20;

@@ -18,7 +18,7 @@ use ultrakv_config::text;
 use super::scope::{ScopeError, ScopeItem, Scopes};
 
 /// The minimum length of a new password.
-pub const PASSWORD_CHARS_MIN: usize = 12;
+pub(crate) const PASSWORD_CHARS_MIN: usize = 12;
 
 /// The largest user file that is read.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -90,9 +90,6 @@ pub enum UserError {
 }
 
 /// Creates a user's line for the user file.
-///
-/// # Errors
-/// [`UserError`].
 pub fn line(name: &str, scopes: &[String], password: &str) -> Result<String, UserError> {
     if !is_name(name) {
         return Err(UserError::Name);
@@ -116,9 +113,6 @@ fn is_name(name: &str) -> bool {
 
 impl Users {
     /// Reads a user file.
-    ///
-    /// # Errors
-    /// [`UserFileError`].
     pub fn read(path: &Path) -> Result<Self, UserFileError> {
         let text = text::read(path, FILE_BYTES_MAX)
             .map_err(|error| UserFileError::Unreadable(format!("{}: {error}", path.display())))?;

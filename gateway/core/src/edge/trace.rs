@@ -16,7 +16,7 @@ use super::spans::Span;
 use super::{REQUEST_ID, RequestId};
 
 /// The header that names a trace.
-pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+pub(crate) const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// A trace id, and this node's span in the trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,7 +126,7 @@ impl OrderedBy {
 
 /// The `traceparent` and request id headers for an outbound call of the current request; empty outside a request.
 #[must_use]
-pub fn onward() -> HeaderMap {
+pub(crate) fn onward() -> HeaderMap {
     let mut headers = HeaderMap::new();
     let Some(origin) = trace::current() else {
         return headers;

@@ -30,7 +30,7 @@ impl Scan {
         loop {
             if self.is_in_string && !self.is_escaped {
                 let plain = memchr::memchr2(b'"', b'\\', bytes).unwrap_or(bytes.len());
-                bytes = &bytes[plain..];
+                bytes = bytes.get(plain..).unwrap_or_default();
             }
             let Some(byte) = bytes.split_off_first() else {
                 break;

@@ -25,9 +25,6 @@ pub struct Streamed {
 impl Streamed {
     /// Starts to read a body. It is read whole first if it has at most `whole_bytes_max` bytes, if its length is not
     /// declared, or if it is signed, since a signature is checked at the end.
-    ///
-    /// # Errors
-    /// As [`Body`].
     pub async fn open(request: Request, whole_bytes_max: u64) -> Result<Self, Problem> {
         let headers = request.headers();
         let is_plain = !is_encoded(headers) && !signature::is_signed(headers);
@@ -89,9 +86,6 @@ impl Streamed {
     }
 
     /// Reads the next `length` bytes of the body.
-    ///
-    /// # Errors
-    /// As [`Self::poll_next`].
     pub async fn read(&mut self, length: usize) -> Result<Vec<u8>, Problem> {
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
@@ -102,9 +96,6 @@ impl Streamed {
     }
 
     /// Discards bytes until only `left_bytes` are left.
-    ///
-    /// # Errors
-    /// As [`Self::poll_next`].
     pub async fn skip_to(&mut self, left_bytes: u64) -> Result<(), Problem> {
         while self.left_bytes > left_bytes {
             let surplus = to_usize(self.left_bytes - left_bytes);

@@ -151,9 +151,6 @@ pub(super) enum Source {
 
 impl Reply {
     /// The next piece of the body, or its end.
-    ///
-    /// # Errors
-    /// [`OutboundError::Silent`], [`OutboundError::Broken`], [`OutboundError::TooLong`].
     pub async fn next(&mut self) -> Result<Option<Bytes>, OutboundError> {
         let Body {
             source,
@@ -181,9 +178,6 @@ impl Reply {
     }
 
     /// Reads the whole body of the response.
-    ///
-    /// # Errors
-    /// As [`Self::next`].
     pub async fn whole(mut self) -> Result<Bytes, OutboundError> {
         let Some(first) = self.next().await? else {
             return Ok(Bytes::new());

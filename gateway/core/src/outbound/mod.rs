@@ -66,9 +66,6 @@ impl Outbound {
     }
 
     /// Returns the outbound target named `name`.
-    ///
-    /// # Errors
-    /// [`OutboundError::UnknownTarget`].
     pub fn target(&self, name: &str) -> Result<&Target, OutboundError> {
         self.targets
             .get(name)

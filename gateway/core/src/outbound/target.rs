@@ -260,7 +260,7 @@ impl Target {
 
     /// Whether callers may use this target, in services that let them choose one.
     #[must_use]
-    pub fn is_system(&self) -> bool {
+    pub(crate) fn is_system(&self) -> bool {
         self.inner.is_system
     }
 
@@ -385,9 +385,6 @@ impl Target {
     }
 
     /// Resolves a path below the target's URL to a full URL.
-    ///
-    /// # Errors
-    /// [`OutboundError::Outside`].
     pub fn url_of(&self, path: &str) -> Result<Url, OutboundError> {
         let base = self.endpoint.url.as_str().trim_end_matches('/');
         let slash = if path.is_empty() || path.starts_with(['/', '?']) {

@@ -194,9 +194,6 @@ pub trait Backend: Send + Sync + 'static {
     fn render_chat(&self, messages: &[ChatMessage]) -> Result<String, ProcessError>;
 
     /// As [`Self::render_chat`], for a response without a reasoning phase, if the model's template has such a switch.
-    ///
-    /// # Errors
-    /// As [`Self::render_chat`].
     fn render_chat_without_thinking(
         &self,
         messages: &[ChatMessage],
@@ -211,9 +208,6 @@ pub trait Backend: Send + Sync + 'static {
     fn encode(&self, prompt: &Prompt) -> Result<Vec<u32>, ProcessError>;
 
     /// Starts a generation that continues a tokenized prompt.
-    ///
-    /// # Errors
-    /// [`ProcessError::PromptEmpty`], [`ProcessError::PromptTooLong`], [`ProcessError::Unsuitable`].
     fn begin(
         &self,
         tokens: &[u32],

@@ -19,7 +19,7 @@ const CONCURRENT_MAX: usize = 8;
 
 impl Processor {
     /// Runs a batch of requests of one service, and returns their results in order.
-    pub async fn run_all(
+    pub(crate) async fn run_all(
         &self,
         caller: &Caller,
         requests: Vec<ProcessRequest>,
@@ -30,9 +30,10 @@ impl Processor {
         let mut indices = Vec::with_capacity(requests.len());
         for request in requests {
             let next = distinct.len();
-            let index = match request.is_shareable() {
-                true => *known.entry(self.identity_of(&request)).or_insert(next),
-                false => next,
+            let index = if request.is_shareable() {
+                *known.entry(self.identity_of(&request)).or_insert(next)
+            } else {
+                next
             };
             indices.push((index, index == next));
             if index == next {

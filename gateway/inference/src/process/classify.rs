@@ -13,9 +13,6 @@ const LABEL_JSON_TOKENS: u32 = 16;
 
 impl Processor {
     /// The probability of each text as the continuation of the request's prompt. Only for the embedded engine.
-    ///
-    /// # Errors
-    /// As [`Processor::run`].
     pub async fn score(
         &self,
         caller: &Caller,

@@ -139,6 +139,7 @@ impl RequestContext {
         let admission = &self.inner.admission;
         let queue_permit = admission.queue_permit(&self.service)?;
         let prompt = self.encode(backend).await?;
+        self.announce_arrival(prompt.chain.matchable(), backend.key_inputs().block_tokens);
         let slot_request = self.slot_request(self.work(backend, &prompt).await);
         let permit = admission.admit(queue_permit, slot_request).await?;
         Ok((permit, prompt))
@@ -187,9 +188,8 @@ impl RequestContext {
             .into()
     }
 
-    /// Tokenizes the prompt on a blocking thread, and notifies the prefetcher if the request announces a session's next turn.
+    /// Tokenizes the prompt on a blocking thread.
     async fn encode(&self, backend: &Arc<dyn Backend>) -> Result<TokenizedPrompt, ProcessError> {
-        let block_tokens = backend.key_inputs().block_tokens;
         let backend = Arc::clone(backend);
         let domain = self.domain;
         let prompt = self.request.prompt.clone();
@@ -203,12 +203,10 @@ impl RequestContext {
             let chain = Chain::new(space, inputs, &tokens);
             Ok(TokenizedPrompt { tokens, chain })
         });
-        let tokenized = encoded.await.unwrap_or_else(|panicked| {
+        encoded.await.unwrap_or_else(|panicked| {
             tracing::error!(code = "panic", %panicked, "tokenizing a prompt panicked");
             Err(ProcessError::Lost)
-        })?;
-        self.announce_arrival(tokenized.chain.matchable(), block_tokens);
-        Ok(tokenized)
+        })
     }
 
     /// Starts the generation, on a thread that may block.
@@ -226,9 +224,9 @@ impl RequestContext {
         };
         let begun = tokio::task::spawn_blocking(move || {
             let mut generation = backend.begin(&tokens, &sampling)?;
-            filters
-                .map(|filters| generation.set_filters(filters))
-                .transpose()?;
+            if let Some(filters) = filters {
+                generation.set_filters(filters)?;
+            }
             Ok(Prepared {
                 generation,
                 chain,

@@ -27,9 +27,6 @@ struct Embedding {
 
 impl Processor {
     /// The vector of each text, from a model of the servers. Only for model servers.
-    ///
-    /// # Errors
-    /// As [`Processor::run`].
     pub async fn embed(
         &self,
         caller: &Caller,

@@ -46,7 +46,7 @@ pub use request::{
     CacheControl, InferenceApi, KeepHints, NEXT_USE_MS_MAX, Priority, ProcessRequest, Prompt,
     Sampling,
 };
-pub use stats::{LATENCY_BOUNDS_US, LatencyStats, ProcessStats, THROUGHPUT_WINDOW_S};
+pub use stats::{LATENCY_BOUNDS_US, LatencyStats, ProcessStats};
 pub use stats::{ms, seconds};
 pub(crate) use stream::Piece;
 pub use stream::{ProcessEvent, ProcessStream};
@@ -284,9 +284,6 @@ impl Processor {
 
     /// Like [`Processor::open`], for background work: the request waits for a generation slot until its deadline,
     /// regardless of the service's wait limit.
-    ///
-    /// # Errors
-    /// As [`Processor::open`].
     pub async fn open_unhurried(
         &self,
         caller: &Caller,
@@ -299,9 +296,6 @@ impl Processor {
 
     /// Like [`Processor::open`] or, for background work, [`Processor::open_unhurried`], and has model servers skip the model's
     /// reasoning phase. A server that lacks the switch may refuse the request.
-    ///
-    /// # Errors
-    /// As [`Processor::open`].
     pub async fn open_without_thinking(
         &self,
         caller: &Caller,
@@ -386,9 +380,10 @@ impl Processor {
                         trace::propagate(context.compute_upstream(servers, lead)).boxed()
                     }
                 };
-                match is_private_relay {
-                    true => stream.drive(computation),
-                    false => drop(tokio::spawn(computation)),
+                if is_private_relay {
+                    stream.drive(computation)
+                } else {
+                    drop(tokio::spawn(computation))
                 }
             }
         }
@@ -407,9 +402,6 @@ impl Processor {
     }
 
     /// As [`Processor::conversation`], for a response without a reasoning phase.
-    ///
-    /// # Errors
-    /// As [`Processor::conversation`].
     pub fn conversation_without_thinking(
         &self,
         messages: Vec<ChatMessage>,
@@ -447,7 +439,7 @@ impl Processor {
 
     /// Returns when the pipeline started, in Unix seconds.
     #[must_use]
-    pub fn started_unix_s(&self) -> u64 {
+    pub(crate) fn started_unix_s(&self) -> u64 {
         self.inner.started_unix_s
     }
 

@@ -58,7 +58,7 @@ pub struct Sampling {
 impl Sampling {
     /// Whether equal requests have equal responses by construction.
     #[must_use]
-    pub fn is_reproducible(&self) -> bool {
+    pub(crate) fn is_reproducible(&self) -> bool {
         self.temperature == 0.0 || self.seed.is_some()
     }
 }
@@ -191,7 +191,7 @@ pub struct KeepHints {
 impl ProcessRequest {
     /// Whether the response may be given to an equal request: sampling is reproducible, or the caller has asked for that.
     #[must_use]
-    pub fn is_shareable(&self) -> bool {
+    pub(crate) fn is_shareable(&self) -> bool {
         self.sampling.is_reproducible() || self.cache == CacheControl::MaxStale
     }
 }

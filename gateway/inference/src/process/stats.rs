@@ -15,7 +15,7 @@ use crate::process::error::ProcessError;
 use crate::process::output::{CacheUse, ProcessOutcome};
 
 /// Seconds over which throughput is averaged.
-pub const THROUGHPUT_WINDOW_S: usize = 60;
+pub(crate) const THROUGHPUT_WINDOW_S: usize = 60;
 /// The longest latency that is recorded; longer ones are clamped to it.
 const LATENCY_US_MAX: u64 = 3_600_000_000;
 

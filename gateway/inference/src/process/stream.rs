@@ -179,9 +179,6 @@ impl ProcessStream {
     }
 
     /// Waits for the complete result, discarding the pieces.
-    ///
-    /// # Errors
-    /// As [`ProcessStream::next`].
     pub async fn whole(mut self) -> Result<ProcessOutcome, ProcessError> {
         loop {
             if let ProcessEvent::Done(outcome) = self.next().await? {

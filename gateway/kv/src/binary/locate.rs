@@ -163,9 +163,10 @@ impl Session {
 
     /// Where this client's new chains belong.
     pub(super) fn affinity(&self) -> Affinity {
-        match self.socket.is_local() {
-            true => Affinity::Machine,
-            false => Affinity::None,
+        if self.socket.is_local() {
+            Affinity::Machine
+        } else {
+            Affinity::None
         }
     }
 
@@ -202,9 +203,10 @@ impl Request {
         cached: usize,
     ) -> Result<(Vec<u8>, usize), RequestError> {
         let end = self.start + cached;
-        let first = match self.is_turn() {
-            true => self.start.saturating_sub(ATTACHED_BLOCKS_MAX),
-            false => self.start,
+        let first = if self.is_turn() {
+            self.start.saturating_sub(ATTACHED_BLOCKS_MAX)
+        } else {
+            self.start
         };
         let attached = self.find_attached(cluster, first..end).await?;
         let checkpoint = attached.checkpoint();

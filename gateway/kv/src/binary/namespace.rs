@@ -116,11 +116,12 @@ impl Request {
             may_hide_user: options.may_hide_user(),
             is_encoder_output: options.is_encoder_output(),
             transport: "tcp",
-            resolved: match has_handle {
-                true => shared
+            resolved: if has_handle {
+                shared
                     .handles
-                    .get(prefix.handle, &namespace, prefix.kept * parts)?,
-                false => Arc::new(Resolved::new(namespace, Vec::new(), Vec::new())),
+                    .get(prefix.handle, &namespace, prefix.kept * parts)?
+            } else {
+                Arc::new(Resolved::new(namespace, Vec::new(), Vec::new()))
             },
             length: prefix.kept,
             has_handle,
@@ -161,9 +162,10 @@ impl Request {
 
     /// Appends keys to the chain, and returns those that a lookup may not need.
     fn resolve_first<'a>(&mut self, mut keys: Vec<&'a [u8]>, is_lookup: bool) -> Vec<&'a [u8]> {
-        let first = match is_lookup && !self.keep && !self.prefetch && self.join.is_none() {
-            true => keys.len().min(self.start + LOOKUP_KEYS_FIRST),
-            false => keys.len(),
+        let first = if is_lookup && !self.keep && !self.prefetch && self.join.is_none() {
+            keys.len().min(self.start + LOOKUP_KEYS_FIRST)
+        } else {
+            keys.len()
         };
         let unresolved = keys.split_off(first);
         self.extend(&keys);
@@ -244,13 +246,14 @@ impl Request {
 
     /// Returns the request's chain of addresses, to be stored under a new handle.
     pub(super) fn resolved(&self) -> Arc<Resolved> {
-        match self.has_handle {
-            true => Arc::new(Resolved::new(
+        if self.has_handle {
+            Arc::new(Resolved::new(
                 self.resolved.namespace.clone(),
                 self.addresses().to_vec(),
                 self.hashes().to_vec(),
-            )),
-            false => Arc::clone(&self.resolved),
+            ))
+        } else {
+            Arc::clone(&self.resolved)
         }
     }
 

@@ -1,5 +1,7 @@
 //! The JSON options of a request about a chain.
 
+#![warn(clippy::indexing_slicing)]
+
 use std::time::Duration;
 
 use serde::Deserialize;

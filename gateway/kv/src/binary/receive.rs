@@ -146,9 +146,10 @@ impl Input for ClientInput<'_> {
             return region.window_length(cache).min(items.len());
         }
         let items = &items[..items.len().min(RUN_BLOCKS_MAX)];
-        let run_bytes = match self.are_in_memory(items) {
-            true => window_bytes_max(),
-            false => to_u64(STRIDE_BYTES),
+        let run_bytes = if self.are_in_memory(items) {
+            window_bytes_max()
+        } else {
+            to_u64(STRIDE_BYTES)
         };
         window_length(items, run_bytes.min(cache.bytes_max() / 32))
     }

@@ -270,9 +270,10 @@ impl<'a> Store<'a> {
             Ok(()) => run.upload.len(),
             Err(incomplete) => incomplete.whole,
         };
-        let committed = match self.has_gap() || whole == 0 {
-            true => Ok(Vec::new()),
-            false => run.upload.commit(writer, whole).await,
+        let committed = if self.has_gap() || whole == 0 {
+            Ok(Vec::new())
+        } else {
+            run.upload.commit(writer, whole).await
         };
         run.result.map_err(|incomplete| incomplete.problem)?;
         let committed = match committed {

@@ -11,6 +11,8 @@
 //! `status` is 1 for a found block and 0 for a missing one, which has no tokens or payload. Flag 1 marks a checksum to verify,
 //! and flag 2 a parent. `depth` is 0 if unknown. Checksums are XXH3-64 of the payload.
 
+#![warn(clippy::indexing_slicing)]
+
 use bytes::{Buf, Bytes};
 use thiserror::Error;
 use ultrakv_base::{to_u64, to_usize};

@@ -4,6 +4,8 @@
 //! RFC 9110, section 14. As the RFC allows, multiple ranges, other units and malformed headers are ignored, and the whole block
 //! is returned.
 
+#![warn(clippy::indexing_slicing)]
+
 use std::ops::Range;
 
 /// The requested part of a block.

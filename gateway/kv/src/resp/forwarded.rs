@@ -7,6 +7,8 @@
 //! [service, database, policy, ack is disk, [[arguments, script]*], [[database, key, version]*], [[database, key]*]]
 //! ```
 
+#![warn(clippy::indexing_slicing)]
+
 use std::iter;
 
 use bytes::{Buf as _, BufMut as _, Bytes};

@@ -36,12 +36,13 @@ pub(super) async fn run(shared: &Shared, scope: &Scope<'_>, arguments: &[Bytes])
     );
     let [commands, hits, misses] =
         [&service.commands, &service.hits, &service.misses].map(|it| it.get());
-    let [mut memory, keyspace, removed] = match ["memory", "keyspace", "stats"]
+    let [mut memory, keyspace, removed] = if ["memory", "keyspace", "stats"]
         .into_iter()
         .any(is_requested)
     {
-        true => counts(scope).await.unwrap_or_default(),
-        false => Default::default(),
+        counts(scope).await.unwrap_or_default()
+    } else {
+        Default::default()
     };
     let stats = format!(
         "total_connections_received:{logins}\r\ntotal_commands_processed:{commands}\r\n{removed}keyspace_hits:{hits}\r\n\

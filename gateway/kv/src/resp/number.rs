@@ -1,5 +1,7 @@
 //! Numbers as Redis reads and writes them.
 
+#![warn(clippy::indexing_slicing)]
+
 use std::ops::Range;
 
 use ultrakv_base::DebugUnwrap as _;

@@ -1,5 +1,7 @@
 //! Parses keywords, database numbers, expiry times and the options of `SET` and `GETEX`.
 
+#![warn(clippy::indexing_slicing)]
+
 use bytes::Bytes;
 use ultrakv_cluster::OnlyIf;
 

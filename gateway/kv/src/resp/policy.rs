@@ -326,9 +326,10 @@ async fn convert_keys(
             let converted =
                 async move { (name.clone(), class, store.set_class(name, old, class).await) };
             // Large values go one at a time.
-            match has_parts {
-                true => results.push(converted.await),
-                false => small.push(converted),
+            if has_parts {
+                results.push(converted.await)
+            } else {
+                small.push(converted)
             }
         }
         results.extend(join_all(small).await);

@@ -157,35 +157,33 @@ pub(super) async fn run(scope: &Scope<'_>, snapshot: &mut Snapshot, command: &Co
         reader: is_slow.then(|| (scope.owned(), Handle::current())),
         needs_reader: false,
         waited: Duration::ZERO,
-        likely_keys: match is_slow {
-            true => LikelyKeys::of_arguments(arguments),
-            false => LikelyKeys::default(),
+        likely_keys: if is_slow {
+            LikelyKeys::of_arguments(arguments)
+        } else {
+            LikelyKeys::default()
         },
         failure: None,
     };
-    let (reply, job, needs_thread) = match is_slow {
-        true => {
-            Box::pin(on_thread(
-                scope,
-                script,
-                [keys, arguments].map(<[_]>::to_vec),
-                job,
-            ))
-            .await?
-        }
-        false => {
-            let ran = lua::run(
-                service.index,
-                clock,
-                QUICK_LIMITS,
-                script,
-                [keys, arguments],
-                job,
-            )
-            .ok_or_else(stopped)?;
-            let has_given_up = ran.reply.is_none() && ran.job.failure.is_none();
-            (ran.reply, ran.job, has_given_up)
-        }
+    let (reply, job, needs_thread) = if is_slow {
+        Box::pin(on_thread(
+            scope,
+            script,
+            [keys, arguments].map(<[_]>::to_vec),
+            job,
+        ))
+        .await?
+    } else {
+        let ran = lua::run(
+            service.index,
+            clock,
+            QUICK_LIMITS,
+            script,
+            [keys, arguments],
+            job,
+        )
+        .ok_or_else(stopped)?;
+        let has_given_up = ran.reply.is_none() && ran.job.failure.is_none();
+        (ran.reply, ran.job, has_given_up)
     };
     if needs_thread != is_slow {
         slow.store(needs_thread, Ordering::Relaxed);
@@ -252,12 +250,13 @@ impl Job {
         };
         let name = command.name;
         command.argv = args;
-        command
-            .check()
-            .map_err(|error| match error == arity(name) {
-                true => Reply::error("Wrong number of args calling command from script"),
-                false => error,
-            })?;
+        command.check().map_err(|error| {
+            if error == arity(name) {
+                Reply::error("Wrong number of args calling command from script")
+            } else {
+                error
+            }
+        })?;
         if command.run.is_none() && !matches!(name, "keys" | "randomkey" | "scan")
             || name == "unwatch"
         {

@@ -6,6 +6,8 @@
 //!
 //! Format 2 adds edits after the elements. Each is four bytes of 255, the letter of an [`Edit`], and its arguments as elements.
 
+#![warn(clippy::indexing_slicing)]
+
 use bytes::{Buf as _, Bytes};
 
 use super::collection::{

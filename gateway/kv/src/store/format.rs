@@ -14,6 +14,8 @@
 //! The record of a large transaction has one key, in the space of records, which is the number of its keys as a u32. They are in
 //! further records, its *lists*, whose names are its id and their index as a u32.
 
+#![warn(clippy::indexing_slicing)]
+
 use bytes::{Buf as _, BufMut as _, Bytes};
 use ultrakv_cache::EntryClass;
 use ultrakv_cluster::entry::{GUARD_MARK, RESERVE_MARK};

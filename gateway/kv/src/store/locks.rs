@@ -145,9 +145,10 @@ impl Store<'_> {
         }
         let entries = &self.durable_entries();
         let store = Store { entries, ..*self };
-        let checked = match is_same && locked.into_values().all(|it| *it == Change::Keep) {
-            true => store.check(checks).await,
-            false => Err(CONFLICT),
+        let checked = if is_same && locked.into_values().all(|it| *it == Change::Keep) {
+            store.check(checks).await
+        } else {
+            Err(CONFLICT)
         };
         conflict_as_attempt(store.conclude(*transaction, checked).await)
     }

@@ -127,9 +127,10 @@ pub(super) async fn erase(
     };
     let entries = async {
         // Earlier releases cached responses in the lossy domain.
-        let lossy = match numbers.effective == plain.effective {
-            true => 0,
-            false => delete(&numbers).await?,
+        let lossy = if numbers.effective == plain.effective {
+            0
+        } else {
+            delete(&numbers).await?
         };
         Ok(lossy + delete(&plain).await?)
     };

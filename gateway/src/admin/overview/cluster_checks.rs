@@ -39,15 +39,16 @@ pub(super) fn capacity(nodes: &[NodeOverview]) -> Option<Finding> {
         points(tier).any(|it| it.percent == percent && it.hit_rate - now.hit_rate >= GAIN_MIN)
     };
     let disk = rates("disk");
-    let detail = match has_disk {
-        true => format!(
+    let detail = if has_disk {
+        format!(
             "the disk evicts prompts {age_s} s after their last use; at 0.5, 1, 2 and 4 times the disk the hit rate would be {disk}"
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "memory evicts prompts {age_s} s after their last use; at 0.5, 1, 2 and 4 times the memory the hit rate would be {}; \
-             with such a disk tier {disk}",
+         with such a disk tier {disk}",
             rates("host")
-        ),
+        )
     };
     let advice = match (has_disk, pays("host", 200), pays("disk", 400)) {
         (true, _, true) => "more disk pays: raise persistence.bytes_max, or add a disk or a node",

@@ -175,9 +175,10 @@ async fn examine(info: GpuInfo, report: &mut GpuReport) -> Result<(), Problem> {
             .into_iter()
             .map(|(feature, detail)| warning(feature, detail)),
     );
-    let hint = match report.exclusive {
-        true => EXCLUSIVE_HINT,
-        false => IPC_HINT,
+    let hint = if report.exclusive {
+        EXCLUSIVE_HINT
+    } else {
+        IPC_HINT
     };
     measured.map_err(|error| match error.downcast::<Unavailable>() {
         Ok(why) => Problem::from(*why),

@@ -19,9 +19,10 @@ pub(super) async fn run(arguments: &DoctorArguments) -> Result<(), Failure> {
     let mut problems = (report.devices.iter().map(|device| &device.problem))
         .chain(report.links.iter().map(|link| &link.problem))
         .chain([&report.problem]);
-    match problems.any(Option::is_some) {
-        true => Err(Failure::reported(Status::Unhealthy)),
-        false => Ok(()),
+    if problems.any(Option::is_some) {
+        Err(Failure::reported(Status::Unhealthy))
+    } else {
+        Ok(())
     }
 }
 

@@ -32,9 +32,10 @@ pub(super) struct Paper {
 impl Paper {
     /// A4 with margins of 2.5 cm, or for a presentation a page of 16 to 9 that is so small that the same type fills a screen.
     pub(super) fn of(document: &Document) -> Self {
-        let (width, height, margin, footer) = match document.is_presentation() {
-            true => (512.0, 288.0, 28.0, 44.0),
-            false => (595.28, 841.89, 70.9, 70.9),
+        let (width, height, margin, footer) = if document.is_presentation() {
+            (512.0, 288.0, 28.0, 44.0)
+        } else {
+            (595.28, 841.89, 70.9, 70.9)
         };
         Self {
             width,

@@ -163,9 +163,10 @@ impl<'a> SlideWriter<'a> {
             }
         });
         xml.open("p:txBody", &[]);
-        xml.fixed(match is_box {
-            true => r#"<a:bodyPr wrap="square" lIns="0" tIns="0" rIns="0" bIns="0"/>"#,
-            false => "<a:bodyPr/>",
+        xml.fixed(if is_box {
+            r#"<a:bodyPr wrap="square" lIns="0" tIns="0" rIns="0" bIns="0"/>"#
+        } else {
+            "<a:bodyPr/>"
         });
     }
 

@@ -131,9 +131,10 @@ impl Evaluator<'_> {
         let left = self.evaluate(&operation.left);
         if let Some(deciding) = deciding_truth(operation.op) {
             let left = left?;
-            return match left.is_true()? == deciding {
-                true => Ok(left),
-                false => self.evaluate(&operation.right),
+            return if left.is_true()? == deciding {
+                Ok(left)
+            } else {
+                self.evaluate(&operation.right)
             };
         }
         let (left, right) = both(left, self.evaluate(&operation.right))?;

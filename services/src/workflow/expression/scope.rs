@@ -87,9 +87,10 @@ impl Evaluator<'_> {
         if value.downcast_object_ref::<Unknown>().is_some() {
             return Err(Stop::Unknown);
         }
-        Ok(match value.is_undefined() {
-            true => Operand::Absent { path, why },
-            false => Operand::new(value, &path),
+        Ok(if value.is_undefined() {
+            Operand::Absent { path, why }
+        } else {
+            Operand::new(value, &path)
         })
     }
 

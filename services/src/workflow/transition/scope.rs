@@ -31,9 +31,10 @@ impl Transition<'_> {
         let effort = expression::effort_of_all(expressions, sizes);
         self.charge(&source.name, effort)?;
         let is_for_loop = source.step_type == StepType::Loop.name();
-        let passed_over = match is_for_loop || effort == 0 {
-            true => BTreeSet::new(),
-            false => self.passed_over(id, &source.name)?,
+        let passed_over = if is_for_loop || effort == 0 {
+            BTreeSet::new()
+        } else {
+            self.passed_over(id, &source.name)?
         };
         let run = &*self.run;
         let has_not_run = |step: &str| {

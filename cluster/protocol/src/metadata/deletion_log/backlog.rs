@@ -160,7 +160,8 @@ impl View {
 
     /// The number of deleted blocks that the log keeps.
     #[must_use]
-    pub fn logged_blocks(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn logged_blocks(&self) -> usize {
         self.core.log.as_ref().map_or(0, |log| log.blocks.len())
     }
 

@@ -5,6 +5,8 @@
 //! record:  epoch u64 · founded u64 · members u8 · targets u8 · members × (node 16, boot 16) · targets × node 16
 //! ```
 
+#![warn(clippy::indexing_slicing)]
+
 use std::sync::Arc;
 
 use bytes::Buf as _;

@@ -158,9 +158,10 @@ async fn test(shared: &Arc<Shared>, rdma: &Rdma, peer: NodeId) -> Result<(), Str
             let mut channel = open(shared, peer, Some(rail)).await?;
             let payload = read_pattern(shared, &mut channel, peer, TEST_BYTES).await?;
             let expected = pattern(shared, rdma, TEST_BYTES);
-            match expected.is_ok_and(|it| it == payload) {
-                true => Ok(()),
-                false => Err(Failure::Rdma("the test read wrong bytes".to_owned())),
+            if expected.is_ok_and(|it| it == payload) {
+                Ok(())
+            } else {
+                Err(Failure::Rdma("the test read wrong bytes".to_owned()))
             }
         };
         match within(shared, read).await {

@@ -43,9 +43,10 @@ impl<T> Owned<T> {
         pointer: *mut T,
         destroy: unsafe extern "C" fn(*mut T) -> c_int,
     ) -> io::Result<Self> {
-        match pointer.is_null() {
-            true => Err(failed(action, &io::Error::last_os_error())),
-            false => Ok(Self { pointer, destroy }),
+        if pointer.is_null() {
+            Err(failed(action, &io::Error::last_os_error()))
+        } else {
+            Ok(Self { pointer, destroy })
         }
     }
 

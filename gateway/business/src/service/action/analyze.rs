@@ -162,9 +162,10 @@ async fn run(measure: Measure, call: Call) -> Result<Reply, Problem> {
     let model = semantic::model_name(&call).filter(|_| parameters.semantic);
     let name = name(measure, &parameters, model, call.caller.identity.person());
     let store = ServiceStore::of(&call.state.cluster, &call.caller.service, call.deadline)?;
-    let known = match call.cache.reads() {
-        true => store.find(&name).await.ok().flatten(),
-        false => None,
+    let known = if call.cache.reads() {
+        store.find(&name).await.ok().flatten()
+    } else {
+        None
     };
     let cache_hit = known.is_some();
     let mut result = match known {

@@ -424,9 +424,10 @@ fn named(service: &Service) -> Vec<(String, &Endpoint)> {
         let segments: Vec<&str> = segments.filter(|part| !part.is_empty()).collect();
         let name = segments.join("_").replace('-', "_");
         let method = served.method().name().to_ascii_lowercase();
-        let name = match named.iter().any(|(other, _)| *other == name) {
-            true => format!("{method}_{name}"),
-            false => name,
+        let name = if named.iter().any(|(other, _)| *other == name) {
+            format!("{method}_{name}")
+        } else {
+            name
         };
         named.push((name, served));
     }

@@ -342,9 +342,10 @@ fn warnings(run: &Run, language: OutputLanguage) -> Vec<String> {
     let mut warnings = run.warnings(language);
     for (warning, steps) in run.output_warnings() {
         let text = translate(warning, language).unwrap_or(warning);
-        warnings.push(match PLACEHOLDER.contains(&warning) {
-            true => text.to_owned(),
-            false => format!("{text} (`{}`)", Vec::from_iter(steps).join("`, `")),
+        warnings.push(if PLACEHOLDER.contains(&warning) {
+            text.to_owned()
+        } else {
+            format!("{text} (`{}`)", Vec::from_iter(steps).join("`, `"))
         });
     }
     warnings

@@ -57,9 +57,6 @@ pub(super) struct KeySet(Vec<Key>);
 
 impl KeySet {
     /// Reads a JWK set, or one public key in PEM.
-    ///
-    /// # Errors
-    /// [`KeysError::NoKey`].
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, KeysError> {
         let is_json = bytes.trim_ascii_start().starts_with(b"{");
         let keys = if is_json {

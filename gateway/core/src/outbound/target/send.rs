@@ -78,9 +78,10 @@ impl Target {
             inner.refused.fetch_add(1, Ordering::Relaxed);
             error
         };
-        let (permits, bytes_max) = match call.policy.is_relayed {
-            true => (&inner.relayed, u64::MAX),
-            false => (&inner.permits, inner.response_bytes_max),
+        let (permits, bytes_max) = if call.policy.is_relayed {
+            (&inner.relayed, u64::MAX)
+        } else {
+            (&inner.permits, inner.response_bytes_max)
         };
         let permit = Arc::clone(permits).try_acquire_owned();
         let target = || inner.name.clone();

@@ -243,9 +243,10 @@ const HONOURED: [&str; 16] = [
 impl Parameters {
     /// How far the request may use the caches.
     pub(super) fn cache_control(&self, headers: &HeaderMap) -> CacheControl {
-        match self.is_in_memory {
-            true => CacheControl::NoStore,
-            false => cache_control(headers),
+        if self.is_in_memory {
+            CacheControl::NoStore
+        } else {
+            cache_control(headers)
         }
     }
 

@@ -135,9 +135,6 @@ pub(crate) fn parse(
 }
 
 /// Reads a request that may be nested in another body.
-///
-/// # Errors
-/// As [`parse`].
 pub(crate) fn parse_fields(
     mut fields: Fields,
     cache: CacheControl,

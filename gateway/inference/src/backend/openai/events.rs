@@ -116,9 +116,10 @@ impl EventReader {
         {
             let event;
             (event, rest) = rest.split_at(end);
-            match std::mem::take(&mut self.is_inside_event) {
-                true => self.pass(event),
-                false => self.event(event, progress)?,
+            if std::mem::take(&mut self.is_inside_event) {
+                self.pass(event)
+            } else {
+                self.event(event, progress)?
             }
         }
         if self.is_done {
@@ -280,9 +281,10 @@ impl EventReader {
         } else if fields.has_choices() && !is_finish && !progress.is_tracking() {
             self.pattern = Pattern::of(&event);
         }
-        match !wants_usage && is_finish {
-            true => self.hold(&event),
-            false => self.pass(&event),
+        if !wants_usage && is_finish {
+            self.hold(&event)
+        } else {
+            self.pass(&event)
         }
         Ok(())
     }

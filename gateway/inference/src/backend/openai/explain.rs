@@ -65,9 +65,10 @@ impl Servers {
             return None;
         }
         let seed = xxh3_64_with_seed(raw.model.as_bytes(), xxh3_64(request.salt.as_bytes()));
-        let (text, position) = match explains {
-            true => self.routing.texts.compare(seed, parts),
-            false => Default::default(),
+        let (text, position) = if explains {
+            self.routing.texts.compare(seed, parts)
+        } else {
+            Default::default()
         };
         let has_connectors = self.has_connectors(cluster, &raw.model);
         // Without salts the tenants share blocks, and a reason would tell of the others' prompts. A server that takes no salt may also

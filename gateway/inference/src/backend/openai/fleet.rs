@@ -600,9 +600,10 @@ impl Fleet {
     /// Returns the running server with this name from [`Self::names`], or else all of the name's target.
     pub(super) fn by_name(&self, name: &str) -> Vec<Arc<Server>> {
         let mut servers = self.servers.load().to_vec();
-        match servers.iter().any(|it| it.id == name) {
-            true => servers.retain(|it| it.id == name),
-            false => servers.retain(|it| name.split('@').next() == Some(it.target.name())),
+        if servers.iter().any(|it| it.id == name) {
+            servers.retain(|it| it.id == name)
+        } else {
+            servers.retain(|it| name.split('@').next() == Some(it.target.name()))
         }
         servers.retain(|it| it.listing().is_current);
         servers

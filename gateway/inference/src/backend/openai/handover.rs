@@ -194,11 +194,11 @@ async fn prefill_beside(
         prefilled = &mut prefill => return prefilled.map(|_| None),
         opened = decode => opened,
     };
-    match opened.is_ok() {
-        true if is_single => drop(tokio::time::timeout(PREFILL_END_TIMEOUT, prefill).await),
+    if opened.is_ok() && is_single {
+        drop(tokio::time::timeout(PREFILL_END_TIMEOUT, prefill).await);
+    } else if opened.is_ok() {
         // The other prompts of a batch are still being computed.
-        true => drop(prefill.await?),
-        false => {}
+        drop(prefill.await?);
     }
     Ok(Some(opened))
 }

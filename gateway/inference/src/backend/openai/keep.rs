@@ -76,9 +76,10 @@ impl Keep {
         let retention = body.raw("prompt_cache_retention");
         let is_in_memory = retention.is_some_and(|it| it.ends_with(b"memory\""));
         let is_ours = has_own_parameter(body);
-        let marks = match is_ours {
-            true => own_seconds(body).map(|seconds| vec![Mark::whole(seconds)]),
-            false => provider_marks(request, retention.filter(|_| !is_in_memory && !is_hint)),
+        let marks = if is_ours {
+            own_seconds(body).map(|seconds| vec![Mark::whole(seconds)])
+        } else {
+            provider_marks(request, retention.filter(|_| !is_in_memory && !is_hint))
         };
         let keep = Self {
             is_invalid: marks.is_none(),

@@ -176,9 +176,10 @@ impl Cache {
     /// step only.
     pub(super) fn learn(&mut self, age: u64, is_hit: bool) {
         if self.is_unexpected(age, is_hit) {
-            self.capacity = match is_hit {
-                true => age.saturating_add(age / 2 + STEP_BYTES_MIN),
-                false => self.capacity.min(self.written) / 5 * 4,
+            self.capacity = if is_hit {
+                age.saturating_add(age / 2 + STEP_BYTES_MIN)
+            } else {
+                self.capacity.min(self.written) / 5 * 4
             };
         }
     }

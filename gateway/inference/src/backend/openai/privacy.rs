@@ -46,9 +46,10 @@ impl Servers {
             return Err(refusal("SGLang saves every prompt"));
         }
         if !raw.api.generates() {
-            return match may_save {
-                true => Err(refusal("vLLM passes no options to its cache on this route")),
-                false => Ok(false),
+            return if may_save {
+                Err(refusal("vLLM passes no options to its cache on this route"))
+            } else {
+                Ok(false)
             };
         }
         // Another node obeys the header, and a server that takes no salt may refuse the field too.

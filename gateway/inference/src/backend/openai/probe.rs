@@ -24,9 +24,10 @@ impl Job<'_> {
         let silence_ms_max = server.timeout_ms() + self.prompt.bytes / SLOW_BYTES_PER_MS;
         let silence_ms = || {
             let health = server.health();
-            match sent_ms < health.lost_before_ms {
-                true => self.now_ms() - sent_ms,
-                false => health.silence_ms(self.now_ms()),
+            if sent_ms < health.lost_before_ms {
+                self.now_ms() - sent_ms
+            } else {
+                health.silence_ms(self.now_ms())
             }
         };
         loop {

@@ -130,9 +130,10 @@ mod tests {
         for removals_in_10 in [1, 5, 10] {
             for _ in 0..12_000 {
                 let member = Bytes::from(random.u32(..4_000).to_string());
-                match random.u8(..10) < removals_in_10 {
-                    true => _ = ranked.remove(&member),
-                    false => _ = ranked.insert(&member, random.i8(..).into()),
+                if random.u8(..10) < removals_in_10 {
+                    ranked.remove(&member);
+                } else {
+                    ranked.insert(&member, random.i8(..).into());
                 }
             }
             let mut sorted = Vec::from_iter(ranked.scores.clone());

@@ -96,9 +96,10 @@ fn edit(list: &mut List<'_>, name: &str, arguments: &[Bytes]) -> Outcome {
             return Ok(Reply::OK);
         }
         ("lrem", [count, element]) if count == "1" || count == "-1" => {
-            let found = match count == "1" {
-                true => list.iter().position(|it| it == element),
-                false => list.iter().rposition(|it| it == element),
+            let found = if count == "1" {
+                list.iter().position(|it| it == element)
+            } else {
+                list.iter().rposition(|it| it == element)
             };
             list.remove_range(found.map_or(0..0, |at| at..at + 1));
             return Ok(Reply::flag(found.is_some()));
@@ -126,12 +127,13 @@ fn is_left(arg: &str) -> Outcome<bool> {
 }
 
 fn push(list: &mut List<'_>, is_left: bool, elements: &[Bytes]) {
-    match is_left {
-        true => list.apply(
+    if is_left {
+        list.apply(
             Edit::Insert,
             &[&[collection::position(0)], elements].concat(),
-        ),
-        false => list.apply(Edit::Add, elements),
+        )
+    } else {
+        list.apply(Edit::Add, elements)
     }
 }
 

@@ -66,9 +66,12 @@ pub(super) fn to_lua(
 ) -> mlua::Result<Value> {
     let string = |bytes: &[u8]| lua.create_string(bytes).map(Value::String);
     let field = |name: &str, value: Value| lua.create_table_from([(name, value)]).map(Value::Table);
-    let convert = |item: Reply| match is_stopped() {
-        true => Err(super::lua::stop()),
-        false => to_lua(lua, item, is_resp3, is_stopped),
+    let convert = |item: Reply| {
+        if is_stopped() {
+            Err(super::lua::stop())
+        } else {
+            to_lua(lua, item, is_resp3, is_stopped)
+        }
     };
     match reply {
         Reply::Status(text) => field("ok", string(text.as_bytes())?),

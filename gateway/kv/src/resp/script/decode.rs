@@ -1,5 +1,7 @@
 //! Decodes JSON and MessagePack. Lua values are built during the parse, so the interpreter's limit on memory applies.
 
+#![warn(clippy::indexing_slicing)]
+
 use std::fmt;
 
 use mlua::{Lua, Value};

@@ -49,9 +49,10 @@ impl LikelyKeys {
     /// If a command's only key is among the next of the list, adds some that follow it.
     pub(super) fn add_following(&mut self, names: &mut Vec<Name>) {
         let has_begun = self.ahead > 0;
-        let reach = match self.stops_at_gap && has_begun {
-            true => 1,
-            false => READ_KEYS_MAX,
+        let reach = if self.stops_at_gap && has_begun {
+            1
+        } else {
+            READ_KEYS_MAX
         };
         if let [(database, ref key)] = **names
             && let Some(at) = self.keys.iter().take(reach).position(|it| it == key)

@@ -1,5 +1,7 @@
 //! Encodes Lua values as MessagePack, with the choices of lua-cmsgpack.
 
+#![warn(clippy::indexing_slicing)]
+
 use mlua::{Error, Result, Table, Value};
 use rmp::encode;
 

@@ -57,9 +57,10 @@ pub(in crate::resp) async fn look_up(scope: &Scope<'_>, command: &mut Command) -
         return Ok(());
     };
     let is_sha = command.name.starts_with("evalsha");
-    let sha = match is_sha {
-        true => given.get(..=40).unwrap_or(given).to_ascii_lowercase(),
-        false => sha1(&checked(given)?).into_bytes(),
+    let sha = if is_sha {
+        given.get(..=40).unwrap_or(given).to_ascii_lowercase()
+    } else {
+        sha1(&checked(given)?).into_bytes()
     };
     let now = scope.state.clock.now();
     let known = scope

@@ -85,9 +85,10 @@ impl Snapshot {
         store: &Store<'_>,
         (names, all): (Vec<Name>, Vec<Decoded>),
     ) -> Outcome<()> {
-        let versions = match self.defers_check {
-            true => all.iter().map(|it| Some(it.old.version)).collect(),
-            false => store.versions(&names).await.map_err(failed)?,
+        let versions = if self.defers_check {
+            all.iter().map(|it| Some(it.old.version)).collect()
+        } else {
+            store.versions(&names).await.map_err(failed)?
         };
         for (
             (name, version),

@@ -65,13 +65,14 @@ impl Key {
         let is_cheap = encoded_bytes >= LARGE_BYTES
             && entry_bytes <= self.head_bytes_max(encoded_bytes)
             && stored_bytes <= encoded_bytes * 3 / 2;
-        match may_append
+        if may_append
             && is_cheap
             && do_parts_last
             && policy.class(value.class, value.expires.is_some()) == old.content.class
         {
-            true => Write::Edits,
-            false => Write::Whole,
+            Write::Edits
+        } else {
+            Write::Whole
         }
     }
 

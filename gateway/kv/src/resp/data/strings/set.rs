@@ -77,9 +77,10 @@ impl<'a> Set<'a> {
         let key = self.key;
         let options = self.options;
         let (mut value, only_if) = self.write();
-        let old = match options.returns_old || options.expected.is_some() {
-            true => snapshot.string(key)?,
-            false => None,
+        let old = if options.returns_old || options.expected.is_some() {
+            snapshot.string(key)?
+        } else {
+            None
         };
         if options.keeps_ttl {
             value.expires = snapshot.value(key).and_then(|it| it.expires);
@@ -89,9 +90,10 @@ impl<'a> Set<'a> {
         if is_written {
             snapshot.write(snapshot.name(key), Some(value))?;
         }
-        Ok(match options.returns_old {
-            true => Reply::optional(old),
-            false => Self::reply(name, is_written),
+        Ok(if options.returns_old {
+            Reply::optional(old)
+        } else {
+            Self::reply(name, is_written)
         })
     }
 }
