@@ -38,8 +38,6 @@ pub struct OtherStores {
     pub stopped: Vec<NodeId>,
     /// Whether one of those has a disk tier or a memory folder.
     pub stopped_have_files: bool,
-    /// Whether the cluster has a leader that could log a deletion.
-    pub has_leader: bool,
 }
 
 /// The target nodes of slots, and the availability of nodes.
@@ -83,6 +81,11 @@ pub trait BlockLayout: fmt::Debug + Send + Sync + 'static {
     /// The other members that a deletion must reach.
     fn other_stores(&self) -> OtherStores {
         OtherStores::default()
+    }
+
+    /// Whether the cluster has a leader, which could log a deletion.
+    fn has_leader(&self) -> bool {
+        false
     }
 
     /// Has the cluster log a deletion that stores of these members have yet to get, and returns whether it did.

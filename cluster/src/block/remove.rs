@@ -52,7 +52,7 @@ impl Blocks {
             if !log(deadline).await {
                 return Err(RequestError::Stopped);
             }
-        } else if !absent.is_empty() && others.has_leader {
+        } else if !absent.is_empty() && layout.has_leader() {
             // A member that is only cut off still has its memory.
             let soon = deadline.min(router.parts.clock.deadline(COMMIT_WAIT));
             let _no_majority = log(soon).await;

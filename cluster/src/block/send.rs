@@ -6,13 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use ultrakv_actors::clock::{Clock, Deadline};
-use ultrakv_actors::{BlockPut, CacheHandle, Domain, DomainTag, RequestError};
+use ultrakv_actors::{BlockPut, Domain, DomainTag, RequestError};
 use ultrakv_cache::{BlockAddress, BlockKey};
 use ultrakv_cluster_transport::peer::{Callers, Gathered, PeerError, PeerMessage};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
-use super::feed::BlockReports;
 use super::local::{Listing, WriteTerms};
 use super::message::{
     ActionRequest, BlockAction, BlockWriteRequest, Code, CodesResponse, Packed, pack_addresses,
@@ -148,21 +147,6 @@ impl Sender {
         let _permit = permit.map_err(|_| PeerError::Busy { peer: node })?;
         let response = self.callers.call_gathered(node, message, deadline).await?;
         response.header().map_err(protocol)
-    }
-}
-
-/// Adds blocks that this node was offered to its load.
-pub(super) async fn count_offered(
-    cache: &CacheHandle,
-    reports: &BlockReports,
-    domain: &Domain,
-    blocks: &[BlockPut],
-    deadline: Deadline,
-) {
-    // Failing to count the load only makes the placement of a later branch less accurate.
-    if let Ok(capacity) = cache.capacity(domain, deadline).await {
-        let bytes = blocks.iter().map(|put| put.header.payload_bytes).sum();
-        reports.loads.lock().own(domain, &capacity, bytes);
     }
 }
 

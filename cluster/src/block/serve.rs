@@ -34,7 +34,6 @@ use super::message::{
 use super::options::BlockOptions;
 use super::remove::remove_here;
 use super::router::BlockParts;
-use super::send::count_offered;
 use super::telemetry;
 use super::writer::ancestors_here;
 
@@ -421,6 +420,21 @@ pub(super) async fn find_here(
         .map(|(address, _)| *address)
         .collect();
     Ok((found, owned))
+}
+
+/// Adds blocks that this node was offered to its load.
+async fn count_offered(
+    cache: &CacheHandle,
+    reports: &BlockReports,
+    domain: &Domain,
+    blocks: &[ultrakv_actors::BlockPut],
+    deadline: Deadline,
+) {
+    // Failing to count the load only makes the placement of a later branch less accurate.
+    if let Ok(capacity) = cache.capacity(domain, deadline).await {
+        let bytes = blocks.iter().map(|put| put.header.payload_bytes).sum();
+        reports.loads.lock().own(domain, &capacity, bytes);
+    }
 }
 
 /// For each block, whether it is `resident` or in another tier. With `is_use`, that tier keeps it longer.

@@ -177,7 +177,9 @@ impl ChainWriter {
         deadline: Deadline,
     ) -> Result<Option<Vec<Admission>>, PutError> {
         let is_raw = matches!(self.domain.encoding(), Encoding::Raw | Encoding::Late(_));
-        if !is_raw || !self.is_local() || self.is_committed() || self.is_acknowledged_early() {
+        // A single block goes to all its nodes at once, and any of them may take it.
+        let is_for_several = self.is_single() && self.nodes.len() > 1;
+        if !is_raw || !self.is_local() || self.is_committed() || is_for_several {
             return Ok(None);
         }
         let cache = &self.router.parts.cache;
@@ -222,7 +224,8 @@ impl ChainWriter {
                 new_bytes += put.header.payload_bytes;
             }
         }
-        self.count_offered(new_bytes, deadline).await;
+        self.count_offered(self.is_local(), new_bytes, deadline)
+            .await;
         self.advance(run);
         self.count_writes(&outcomes);
         Ok(outcomes)
@@ -248,6 +251,8 @@ impl ChainWriter {
             }
         }
         let listed = match self.listing(run) {
+            // The directory lists every named block.
+            _ if self.is_single() => None,
             Listing::Optional => None,
             Listing::Required | Listing::Committed => run.first().map(|put| &put.address),
         };
@@ -292,7 +297,8 @@ impl ChainWriter {
     /// because an earlier one was declined.
     pub async fn publish(&mut self, skipped_bytes: u64, deadline: Deadline) {
         if skipped_bytes > 0 {
-            self.count_offered(skipped_bytes, deadline).await;
+            self.count_offered(self.is_local(), skipped_bytes, deadline)
+                .await;
         }
         self.await_announcements().await;
     }
@@ -306,9 +312,9 @@ impl ChainWriter {
         u32::try_from(self.nodes.len()).unwrap_or(u32::MAX)
     }
 
-    /// Adds bytes that this node was offered to its load.
-    async fn count_offered(&self, bytes: u64, deadline: Deadline) {
-        if self.is_local() && !self.router.is_alone() {
+    /// Adds a branch's bytes to this node's load, if they were offered here.
+    async fn count_offered(&self, is_here: bool, bytes: u64, deadline: Deadline) {
+        if is_here && !self.is_single() && !self.router.is_alone() {
             // Failing to count the load only makes the placement of a later branch less accurate.
             let _busy = self.router.own_load(&self.domain, bytes, deadline).await;
         }

@@ -99,10 +99,7 @@ impl BlockLayout for ClusterView {
 
     fn other_stores(&self) -> OtherStores {
         let view = self.consensus.view();
-        let mut others = OtherStores {
-            has_leader: self.consensus.leader().is_some(),
-            ..OtherStores::default()
-        };
+        let mut others = OtherStores::default();
         for node in view.deletion_readers() {
             if node == self.consensus.node() {
                 continue;
@@ -119,6 +116,10 @@ impl BlockLayout for ClusterView {
             }
         }
         others
+    }
+
+    fn has_leader(&self) -> bool {
+        self.consensus.leader().is_some()
     }
 
     fn log_deletion<'a>(

@@ -42,6 +42,7 @@ pub enum ReportOutcome {
     /// The incarnation is unknown: invalidated, or never opened. Its shard must open it if it is still running.
     Unknown,
     /// No incarnation number is free. Invalidated numbers are freed as batches are applied, so the section should be sent again.
+    #[serde(rename = "LivesFull")]
     IncarnationsFull,
 }
 

@@ -345,6 +345,24 @@ async fn new_chains_stop_probing_peers_that_respond_late() {
 }
 
 #[tokio::test]
+async fn a_chain_whose_root_was_just_deleted_is_stored_anew() {
+    let fixture = Fixture::with_blocks(options(), 4_096).await;
+    fixture.map.retarget(&[B]);
+    let (router, domain) = (&fixture.members[A].router, fixture.domain(A, 1));
+    let (chain, deadline) = (prompt(1, 2), fixture.deadline(A));
+    let holder = &fixture.members[B].router;
+    holder
+        .remove(&fixture.domain(B, 1), &chain[..1], fixture.deadline(B))
+        .await
+        .unwrap();
+    let writer = router.write(&domain, Placement::Branch(branch_of(&chain, 0)), deadline);
+    let run = [block(&chain[0], None), block(&chain[1], Some(chain[0].key))];
+    let stored = writer.await.unwrap().put(&run, deadline).await;
+    assert_eq!(stored, Ok(vec![Stored::Copies(1); 2]));
+    assert_eq!(fixture.held(B, &chain).await, 2);
+}
+
+#[tokio::test]
 async fn branch_continues_locally_when_its_node_fails() {
     let fixture = Fixture::with_blocks(options(), 4_096).await;
     fixture.map.retarget(&[B]);

@@ -40,6 +40,39 @@ async fn write_reports_its_copy_count_or_that_the_block_is_known() {
 }
 
 #[tokio::test]
+async fn a_block_that_one_target_lacked_counts_as_stored() {
+    let fixture = Fixture::start(BlockOptions {
+        copies: 2,
+        ..options()
+    })
+    .await;
+    let put = block(&chain_at(&fixture, A, 0, 1)[0], None);
+    let (member, domain, deadline) = (
+        &fixture.members[A],
+        fixture.domain(A, 1),
+        fixture.deadline(A),
+    );
+    member
+        .cache
+        .put(&domain, put.clone(), deadline)
+        .await
+        .unwrap();
+    let writer = member
+        .router
+        .write(&domain, Placement::Slot(&put, Ack::All), deadline);
+    let mut writer = writer.await.unwrap();
+    let run = [put];
+    assert!(
+        writer.reserve(&run, deadline).await.unwrap().is_none(),
+        "the second target is tried at once"
+    );
+    assert_eq!(
+        writer.put(&run, deadline).await,
+        Ok(vec![Stored::Copies(2)])
+    );
+}
+
+#[tokio::test]
 async fn ack_one_returns_while_the_other_copy_is_in_flight() {
     let fixture = Fixture::start(BlockOptions {
         copies: 2,

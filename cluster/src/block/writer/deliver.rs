@@ -17,7 +17,7 @@ use crate::block::local::{Listing, WriteTerms};
 use crate::block::message::Code;
 use crate::block::recent::Copies;
 use crate::block::router::Inner;
-use crate::block::send::{count_offered, request_error};
+use crate::block::send::request_error;
 use crate::block::telemetry;
 
 /// The time within which the directory lists a newly stored block.
@@ -38,11 +38,28 @@ impl Delivery {
         self.codes.iter().take_while(|it| it.is_stored()).count()
     }
 
-    /// Orders the results of several nodes: the most blocks come first, and then a reason.
-    fn rank(&self) -> (usize, bool) {
-        let taken = self.taken();
-        (taken, self.codes.get(taken) != Some(&Code::Unsure))
+    /// How much a node's result for a single block tells its client: that it was stored, that it was known, or why it was not.
+    fn detail(&self) -> u8 {
+        match self.codes.first() {
+            Some(Code::Done) => 2,
+            Some(Code::Unsure) | None => 0,
+            Some(_) => 1,
+        }
     }
+
+    /// Takes over the results of sending the blocks from `first` on again.
+    fn merge(&mut self, first: usize, again: Self) {
+        for (code, again) in self.codes.iter_mut().skip(first).zip(again.codes) {
+            if (*code, again) != (Code::Done, Code::Known) {
+                *code = again;
+            }
+        }
+        self.error = again.error;
+    }
+}
+
+pub(super) fn bytes_of(run: &[BlockPut]) -> u64 {
+    run.iter().map(|put| put.header.payload_bytes).sum()
 }
 
 type Deliveries = FuturesUnordered<BoxFuture<'static, (NodeId, Delivery)>>;
@@ -59,14 +76,17 @@ impl ChainWriter {
             return Err(PutRefusal::Malformed.into());
         }
         let nodes = self.nodes.clone();
+        let mut is_here = nodes.contains(&self.router.parts.me);
         let mut delivery = self.deliver_to_all(&nodes, run, deadline).await;
         if self.nodes.is_empty() {
             // The caller may try again.
             self.nodes = nodes;
             if self.may_stay_here(&delivery) {
+                is_here = true;
                 delivery = self.stay_here(run, deadline).await;
             }
         }
+        self.count_offered(is_here, bytes_of(run), deadline).await;
         let stored = delivery.codes.iter().take_while(|code| code.is_stored());
         if let Some(fork) = self.find_fork(run, stored.map(|code| *code == Code::Known)) {
             let fork = std::slice::from_ref(fork);
@@ -182,7 +202,8 @@ impl ChainWriter {
         // Of equal results, that of the first node speaks for the branch.
         results.sort_by_key(|(node, delivery)| {
             let position = nodes.iter().position(|it| it == node);
-            (delivery.rank(), std::cmp::Reverse(position))
+            let detail = self.is_single().then(|| delivery.detail());
+            (delivery.taken(), detail, std::cmp::Reverse(position))
         });
         results.pop().unzip().1.unwrap_or_default()
     }
@@ -220,9 +241,7 @@ impl ChainWriter {
                 // The client is still waiting, so it stores the blocks anew. The other nodes will refuse their copies too.
                 is_early = false;
                 let again = router.deliver(node, &self.domain, &run[taken..], awaited);
-                let again = Box::pin(again).await;
-                delivery.codes.splice(taken.., again.codes);
-                delivery.error = again.error;
+                delivery.merge(taken, Box::pin(again).await);
             }
             let has_copy = delivery.taken() == run.len();
             results.push((node, delivery));
@@ -237,8 +256,7 @@ impl ChainWriter {
     /// Lets further copies continue in the background, until their deadline at most. At the limit it waits for them, which applies
     /// backpressure.
     async fn finish_later(&self, mut pending: Deliveries, run: &[BlockPut]) {
-        let bytes: u64 = run.iter().map(|put| put.header.payload_bytes).sum();
-        let kib = u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX);
+        let kib = u32::try_from(bytes_of(run).div_ceil(1 << 10)).unwrap_or(u32::MAX);
         let finish = async move { while pending.next().await.is_some() {} };
         let Ok(permit) = Arc::clone(&self.router.later_copies).try_acquire_many_owned(kib) else {
             return finish.await;
@@ -270,8 +288,11 @@ impl Inner {
                 Err(error) => delivery.error = Some(request_error(&error)),
             }
             delivery.codes.resize(run.len(), Code::Unsure);
-            let bytes = run.iter().map(|put| put.header.payload_bytes).sum();
-            parts.reports.loads.lock().expect(node, domain, bytes);
+            parts
+                .reports
+                .loads
+                .lock()
+                .expect(node, domain, bytes_of(run));
             return delivery;
         }
         let mut terms = terms;
@@ -286,9 +307,6 @@ impl Inner {
             terms.listing = Listing::Optional;
         }
         delivery.codes.resize(run.len(), Code::NotAdmitted);
-        if !self.is_alone() {
-            count_offered(&parts.cache, &parts.reports, domain, run, terms.deadline).await;
-        }
         delivery
     }
 }

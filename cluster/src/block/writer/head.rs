@@ -10,6 +10,7 @@ use ultrakv_cache::{BlockAddress, Pin};
 use ultrakv_wire::NodeId;
 
 use super::ChainWriter;
+use super::deliver::bytes_of;
 use crate::block::fetch::WantedBlock;
 use crate::block::local::WriteTerms;
 use crate::block::message::Code;
@@ -80,6 +81,8 @@ impl ChainWriter {
                 return false;
             };
             telemetry::count(telemetry::HEADS_COPIED, to_u64(run.len()));
+            let is_here = node == router.parts.me && !run.is_empty();
+            self.count_offered(is_here, bytes_of(&run), deadline).await;
             depth = end;
             run = next;
         }

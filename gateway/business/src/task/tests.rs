@@ -396,7 +396,7 @@ async fn unacknowledged_end_is_counted_once_and_leaves_the_index() {
 async fn full_index_refuses_tasks_and_a_purge_ends_running_ones() {
     let fixture = fixture().await;
     let mut ended = fixture.record(fixture.create("work", false).await).await;
-    for _ in 1..OPEN_MAX {
+    for _ in 1..index::OPEN_MAX {
         fixture.create("work", false).await;
     }
     let new = || NewTask {

@@ -153,10 +153,7 @@ impl Breaker {
                 self.lengthen_pause(now);
                 return true;
             }
-            Circuit::Probing => {
-                self.circuit = Circuit::Open;
-                self.until = now.add_ms(self.pause_ms);
-            }
+            Circuit::Probing => self.circuit = Circuit::Open,
             // A call that started before the circuit opened adds no information.
             Circuit::Closed | Circuit::Open => {}
         }

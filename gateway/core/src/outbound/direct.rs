@@ -3,6 +3,8 @@
 //! The general client reads each connection in a task of its own, and hands over one chunk at a time. That costs a stream
 //! of tokens an extra wake-up for each.
 
+mod socket;
+
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -19,8 +21,10 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
+use tokio::task::coop;
 use tokio::time::Instant;
 
+use self::socket::Socket;
 use super::endpoint::IDLE_MAX;
 
 /// How long an idle connection is used again. Uvicorn closes it after five seconds, and a request that meets that would fail.
@@ -37,7 +41,7 @@ pub(super) struct Connection {
     peer: SocketAddr,
     sender: http1::SendRequest<Full<Bytes>>,
     /// The future that reads and writes the socket; `None` once that is closed.
-    driver: Option<http1::Connection<TokioIo<TcpStream>, Full<Bytes>>>,
+    driver: Option<http1::Connection<TokioIo<Socket>, Full<Bytes>>>,
 }
 
 impl Connection {
@@ -49,7 +53,7 @@ impl Connection {
         let mut builder = http1::Builder::new();
         let handshake = builder
             .max_buf_size(READ_BYTES_MAX)
-            .handshake(TokioIo::new(stream));
+            .handshake(TokioIo::new(Socket(stream)));
         let (sender, driver) = handshake.await.map_err(io_error)?;
         let driver = Some(driver);
         Ok(Box::new(Self {
@@ -177,7 +181,8 @@ pub(super) async fn exchange(
     pool: &Arc<Pool>,
     request: Request<Full<Bytes>>,
 ) -> io::Result<(StatusCode, HeaderMap, Body)> {
-    let mut response = pin!(connection.sender.send_request(request));
+    // It gets no waker, so it must not wait for the task's budget.
+    let mut response = pin!(coop::unconstrained(connection.sender.send_request(request)));
     let response = poll_fn(|context| connection.poll_for(context, |it| response.as_mut().poll(it)));
     let (head, incoming) = response.await.map_err(io_error)?.into_parts();
     let body = Body {
@@ -286,6 +291,21 @@ mod tests {
         let (status, _, mut body) = response.unwrap();
         assert_eq!((status.as_u16(), body.next().await.unwrap()), (413, None));
         assert!(pool.idle.lock().is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_refusal_is_read_although_the_server_has_reset_the_connection() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let connection = connect(&listener).await;
+        let (server, _) = listener.accept().await.unwrap();
+        server.writable().await.unwrap();
+        // The runtime does not run again before the request is written, so the client has yet to learn of these events.
+        server
+            .try_write(b"HTTP/1.1 413 No\r\ncontent-length: 0\r\n\r\n")
+            .unwrap();
+        drop(server);
+        let response = exchange(connection, &Arc::default(), request(64 << 20)).await;
+        assert_eq!(response.unwrap().0, 413);
     }
 
     /// The body of a response, and whether the connection was pooled. The server closes it unless it `stays`.
