@@ -132,7 +132,7 @@ async fn lease_keeps_blocks_on_their_holders_until_it_expires() {
         (hint.are_cached().as_slice(), hint.leading().count()),
         (&expected[..], 6)
     );
-    assert_eq!(hint.held.len(), 3);
+    assert!(hint.held.is_empty());
     let leases = || async {
         let stats = fixture.members[B]
             .cache

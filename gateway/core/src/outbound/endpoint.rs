@@ -1,19 +1,18 @@
 //! Where a target's calls go: its URL, or one of the addresses behind it.
 
+use std::fmt::NumBuffer;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::{HeaderMap, HeaderValue, Method, Request, header};
-use bytes::Bytes;
-use http_body_util::Full;
+use axum::http::{HeaderMap, Method, header};
+use tokio::net::TcpStream;
 use url::Url;
 
 use super::address::AllowedNetworks;
-use super::call::Call;
 use super::clients::Clients;
-use super::direct::{Connection, Pool};
+use super::direct::{self, Pool};
 use super::headers::is_hop;
 use super::resolver::Resolver;
 
@@ -83,7 +82,7 @@ impl Endpoint {
         &self,
         networks: &Arc<AllowedNetworks>,
         timeout: Duration,
-    ) -> io::Result<Box<Connection>> {
+    ) -> io::Result<TcpStream> {
         let port = self.url.port_or_known_default().unwrap_or(0);
         let timeout = CONNECT_TIMEOUT.min(timeout);
         let found: Vec<SocketAddr> = match (self.pinned, self.url.domain()) {
@@ -97,33 +96,48 @@ impl Endpoint {
         };
         let networks = Arc::clone(networks);
         let allowed = Resolver { networks }.checked(found.into_iter());
-        Connection::open(&allowed.map_err(io::Error::other)?, timeout).await
+        direct::connect(&allowed.map_err(io::Error::other)?, timeout).await
     }
 
-    /// The HTTP/1.1 request for a call whose path needs no escaping.
-    pub(super) fn request(
+    /// The head of an HTTP/1.1 request. `path` is below the URL's, and needs no escaping.
+    pub(super) fn head(
         &self,
-        call: &Call,
-        mut headers: HeaderMap,
-    ) -> io::Result<Request<Full<Bytes>>> {
-        let hops = Vec::from_iter(headers.keys().filter(|name| is_hop(name)).cloned());
-        for name in hops {
-            headers.remove(name);
+        method: &Method,
+        path: &str,
+        headers: &HeaderMap,
+        length: usize,
+    ) -> Vec<u8> {
+        let base = self.url.path().trim_end_matches('/');
+        let host = self.url.authority();
+        let mut head = Vec::with_capacity(512);
+        let mut digits = NumBuffer::new();
+        for part in [
+            method.as_str(),
+            " ",
+            base,
+            path,
+            " HTTP/1.1\r\nhost: ",
+            host,
+            "\r\n",
+        ] {
+            head.extend_from_slice(part.as_bytes());
         }
-        headers.remove(header::CONTENT_LENGTH);
-        if call.method == Method::POST {
-            headers.insert(header::CONTENT_LENGTH, call.body.len().into());
+        let is_own = |name| [header::HOST, header::CONTENT_LENGTH].contains(name) || is_hop(name);
+        let lines = headers
+            .iter()
+            .filter(|(name, _)| !is_own(*name))
+            .map(|(name, value)| (name.as_str(), value.as_bytes()));
+        let agent = (!headers.contains_key(header::USER_AGENT))
+            .then_some(("user-agent", USER_AGENT.as_bytes()));
+        let length = (length > 0 || method == Method::POST)
+            .then(|| ("content-length", length.format_into(&mut digits).as_bytes()));
+        for (name, value) in lines.chain(agent).chain(length) {
+            for part in [name.as_bytes(), b": ", value, b"\r\n"] {
+                head.extend_from_slice(part);
+            }
         }
-        let host = HeaderValue::from_str(self.url.authority());
-        headers.insert(header::HOST, host.map_err(io::Error::other)?);
-        let agent = headers.entry(header::USER_AGENT);
-        agent.or_insert(HeaderValue::from_static(USER_AGENT));
-        let path = [self.url.path().trim_end_matches('/'), &call.path].concat();
-        let mut request = Request::new(Full::new(call.body.clone()));
-        *request.method_mut() = call.method.clone();
-        *request.uri_mut() = path.try_into().map_err(io::Error::other)?;
-        *request.headers_mut() = headers;
-        Ok(request)
+        head.extend_from_slice(b"\r\n");
+        head
     }
 
     pub(super) async fn addresses(&self, networks: &AllowedNetworks) -> Vec<SocketAddr> {
