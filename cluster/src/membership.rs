@@ -247,15 +247,14 @@ impl Reconciler {
             let parts = Arc::clone(parts);
             self.resolving = Some(tokio::spawn(async move {
                 let names = parts.control.names_due();
-                let ask_leader = async {
-                    if !names.is_empty()
-                        && let Some(reported) = whereabouts::ask_leader(&parts.local, names).await
-                    {
+                let ask_voters = async {
+                    if !names.is_empty() {
+                        let reported = whereabouts::ask_voters(&parts.local, &names).await;
                         parts.control.add_reported(reported);
                     }
                 };
                 tokio::join!(
-                    ask_leader,
+                    ask_voters,
                     parts.control.resolve_due(),
                     parts.bulk.resolve_due()
                 );

@@ -3,6 +3,7 @@
 import json
 import pathlib
 
+import pytest
 from harness import persistence, testbed
 
 
@@ -20,16 +21,30 @@ def dialled(node):
     return [peer["address"] for peer in persistence.status(node)["cluster"]["peers"]]
 
 
-def test_two_members_that_move_in_turn_find_each_other(binary):
+def leader_of(members):
+    return testbed.wait_until(lambda: next((it for it in members if testbed.metric(it, "ultrakv_raft_is_leader")), None), "a leader")
+
+
+def restart_moved(cluster, node, host):
+    cluster.settle()
+    persistence.stop(node)
+    address = move(node, host)
+    node.start()
+    return address
+
+
+@pytest.mark.parametrize("leads", [False, True])
+def test_two_members_that_move_in_turn_find_each_other(binary, leads):
     with testbed.start_cluster(binary, 3, advertise=lambda port: f"localhost:{port}") as cluster:
         testbed.wait_until(lambda: persistence.status(cluster.nodes[0])["cluster"]["quorum"]["reachable"] == 3, "three voters")
-        (leader,) = testbed.wait_until(lambda: [it for it in cluster.nodes if testbed.metric(it, "ultrakv_raft_is_leader")], "a leader")
-        first, second = (node for node in cluster.nodes if node is not leader)
-        addresses = []
-        for node, host in ((first, "127.0.0.2"), (second, "127.0.0.3")):
+        first = next(node for node in cluster.nodes if node is not leader_of(cluster.nodes))
+        first_address = restart_moved(cluster, first, "127.0.0.2")
+        while leads and (leader := leader_of(cluster.nodes)) is not first:
+            persistence.stop(leader)
+            leader_of([node for node in cluster.nodes if node is not leader])
+            leader.start()
             cluster.settle()
-            persistence.stop(node)
-            addresses.append(move(node, host))
-            node.start()
-        testbed.wait_until(lambda: addresses[1] in dialled(first) and addresses[0] in dialled(second), "their connections", 60)
+        second = next(node for node in cluster.nodes if node not in (first, leader_of(cluster.nodes)))
+        second_address = restart_moved(cluster, second, "127.0.0.3")
+        testbed.wait_until(lambda: second_address in dialled(first) and first_address in dialled(second), "their connections", 60)
         cluster.settle()

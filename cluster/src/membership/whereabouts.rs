@@ -1,11 +1,13 @@
-//! Asks the leader where it reaches the members whose names may be out of date.
+//! Asks the voters where they reach the members whose names may be out of date.
 //!
 //! DNS caches keep a restarted container's old address for half a minute. One such member is found by its own dial, but two of them
-//! cannot dial each other. The leader has a connection to both. A dial verifies its peer's id, so a wrong address only costs time.
+//! cannot dial each other. A voter that has stayed has a connection to both, also if one of the two leads.
+//! A dial verifies its peer's id, so a wrong address only costs time.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::join_all;
 use ultrakv_cluster_transport::peer::{Caller as _, PeerMessage};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
@@ -17,16 +19,22 @@ use crate::network::addresses::Whereabouts;
 pub(crate) const HEADER: &[u8] = b"\xa8where-v1";
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the addresses at which the leader is connected to these members; none if it does not respond.
-pub(crate) async fn ask_leader(local: &LocalNode, nodes: Vec<NodeId>) -> Option<Whereabouts> {
-    let leader = local.consensus.leader().filter(|it| *it != local.me)?;
+/// Returns the addresses at which the other voters are connected to these members, as far as they respond.
+pub(crate) async fn ask_voters(local: &LocalNode, nodes: &[NodeId]) -> Whereabouts {
+    let mut voters = Vec::from_iter(local.consensus.status().voters.iter().map(|it| it.node));
+    voters.retain(|voter| *voter != local.me);
+    let responses = join_all(voters.into_iter().map(|voter| ask(local, voter, nodes))).await;
+    responses.into_iter().flatten().flatten().collect()
+}
+
+async fn ask(local: &LocalNode, voter: NodeId, nodes: &[NodeId]) -> Option<Whereabouts> {
     let request = PeerMessage {
         kind: Kind::Rate,
         header: Bytes::from_static(HEADER),
-        payload: rmp_serde::to_vec(&nodes).ok()?.into(),
+        payload: rmp_serde::to_vec(nodes).ok()?.into(),
     };
     let transports = local.transports.as_ref()?;
-    let response = transports.call(leader, request, local.clock.deadline(TIMEOUT));
+    let response = transports.call(voter, request, local.clock.deadline(TIMEOUT));
     let found: Vec<(NodeId, String)> = rmp_serde::from_slice(&response.await.ok()?.payload).ok()?;
     let parse = |(node, address): (NodeId, String)| Some((node, address.parse().ok()?));
     found.into_iter().map(parse).collect()

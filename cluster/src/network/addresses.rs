@@ -13,7 +13,7 @@ use parking_lot::RwLock;
 use ultrakv_cluster_transport::AddressBook;
 use ultrakv_wire::{BootId, NodeId};
 
-/// The addresses at which the leader is connected to members.
+/// The addresses at which other nodes are connected to members.
 pub(crate) type Whereabouts = BTreeMap<NodeId, SocketAddr>;
 
 /// The timeout for resolving one host name.
