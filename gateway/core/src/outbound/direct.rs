@@ -1,7 +1,8 @@
 //! HTTP/1.1 without TLS for relayed calls, on the caller's own task.
 //!
 //! The general client reads each connection in a task of its own, and hands over one chunk at a time. That costs a stream
-//! of tokens an extra wake-up for each, and larger buffers.
+//! of tokens an extra wake-up for each, and larger buffers. Hyper's own connection, polled on the caller's task, also streams
+//! fewer tokens for each CPU second and takes more memory, as `tests/show/benchmarks/gateway-cost` shows.
 //!
 //! # Source
 //! RFC 9112, sections 6.3 (message body length) and 7.1 (chunked transfer coding).

@@ -160,15 +160,14 @@ impl Target {
     async fn send_directly(&self, call: &Call) -> Result<Response, OutboundError> {
         let inner = &self.inner;
         let endpoint = &self.endpoint;
+        let headers = self.headers_of(call);
         let pool = &endpoint.pool;
+        let head = endpoint.head(&call.method, &call.path, &headers, call.body.len());
         let connect = || Box::pin(endpoint.connect(&inner.networks, inner.timeout));
-        let exchange = |connection| async move {
-            let request = endpoint.request(call, self.headers_of(call))?;
-            direct::exchange(connection, pool, request).await
-        };
+        let exchange = |stream| direct::exchange(stream, pool, &head, &call.body);
         let began = Instant::now();
-        let (connection, is_reused) = match pool.take(began).await {
-            Some(connection) => (connection, true),
+        let (stream, is_reused) = match pool.take(began).await {
+            Some(stream) => (stream, true),
             None => (
                 connect()
                     .await
@@ -176,16 +175,16 @@ impl Target {
                 false,
             ),
         };
-        let mut response = exchange(connection).await;
+        let mut response = exchange(stream).await;
         // If the server cannot be reached now, the first error stands: this request may have ended it.
         if is_reused
             && response
                 .as_ref()
                 .is_err_and(|it| it.kind() != ErrorKind::InvalidData)
             && began.elapsed() < CLOSED_WITHIN
-            && let Ok(connection) = connect().await
+            && let Ok(stream) = connect().await
         {
-            response = Box::pin(exchange(connection)).await;
+            response = Box::pin(exchange(stream)).await;
         }
         let (status, headers, body) = response.map_err(|error| self.direct_error(&error, true))?;
         Ok((status, headers, Source::Direct(body)))
