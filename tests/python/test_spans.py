@@ -67,11 +67,12 @@ def test_a_span_covers_its_stream_and_has_model_tokens_and_reason(traced, server
     assert (span["status"]["code"], tokens) == ((2, [None] * 3) if breaks else (0, ["11", "0", "5"]))
 
 
+# A date holds whole seconds, and the exporter rounds the wait for it down. Each takes up to a second off the wait.
 @pytest.mark.parametrize(
     ("status", "retry_after", "seconds"),
-    [(502, str, 0.5), (503, lambda: "3", 3), (429, lambda: email.utils.formatdate(time.time() + 3, usegmt=True), 1.9)],
+    [(502, str, 0.5), (503, lambda: "3", 3), (429, lambda: email.utils.formatdate(time.time() + 5, usegmt=True), 3)],
 )
-def test_a_batch_is_sent_again_and_no_sooner_than_the_collector_asks(traced, collector, status, retry_after, seconds):
+def test_a_batch_is_sent_again_after_the_wait_that_the_collector_asks_for(traced, collector, status, retry_after, seconds):
     times = []
 
     def collect(*_):
