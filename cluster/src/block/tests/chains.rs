@@ -348,8 +348,10 @@ async fn new_chains_stop_probing_peers_that_respond_late() {
 async fn a_chain_whose_root_was_just_deleted_is_stored_anew() {
     let fixture = Fixture::with_blocks(options(), 4_096).await;
     fixture.map.retarget(&[B]);
-    let (router, domain) = (&fixture.members[A].router, fixture.domain(A, 1));
-    let (chain, deadline) = (prompt(1, 2), fixture.deadline(A));
+    let router = &fixture.members[A].router;
+    let domain = fixture.domain(A, 1);
+    let chain = prompt(1, 2);
+    let deadline = fixture.deadline(A);
     let holder = &fixture.members[B].router;
     holder
         .remove(&fixture.domain(B, 1), &chain[..1], fixture.deadline(B))
@@ -366,7 +368,8 @@ async fn a_chain_whose_root_was_just_deleted_is_stored_anew() {
 async fn branch_continues_locally_when_its_node_fails() {
     let fixture = Fixture::with_blocks(options(), 4_096).await;
     fixture.map.retarget(&[B]);
-    let (router, domain) = (&fixture.members[A].router, fixture.domain(A, 1));
+    let router = &fixture.members[A].router;
+    let domain = fixture.domain(A, 1);
     let chain = prompt(1, 1);
     let placement = Placement::Branch(branch_of(&chain, 0));
     let branch = router.write(&domain, placement, fixture.deadline(A));
@@ -398,8 +401,10 @@ async fn a_store_that_begins_before_its_fork_is_listed_at_the_fork() {
 #[tokio::test]
 async fn a_node_that_beats_the_last_reports_of_its_peers_probes_none() {
     let fixture = Fixture::with_blocks(options(), 4_096).await;
-    let (router, domain) = (&fixture.members[A].router.inner, fixture.domain(A, 1));
-    let (chain, deadline) = (prompt(1, 1), fixture.deadline(A));
+    let router = &fixture.members[A].router.inner;
+    let domain = fixture.domain(A, 1);
+    let chain = prompt(1, 1);
+    let deadline = fixture.deadline(A);
     let load = router.own_load(&domain, 0, deadline).await.ok();
     for peer in [B, C].map(node) {
         let mut loads = router.parts.reports.loads.lock();

@@ -130,7 +130,7 @@ impl ChainWriter {
 
     /// A lack of capacity is an error only for the first block. For a later one, it ends the stored prefix.
     fn outcomes(&self, delivery: Delivery) -> Result<Vec<Stored>, PutError> {
-        // An engine takes a busy cache for a full one, and goes on. A client that names its block is told what happened.
+        // An engine treats a busy cache as a full one and continues. The writer of a named block gets the actual error.
         let unsure = match delivery.error {
             Some(error) if self.is_named() => error,
             _ => RequestError::Busy,
