@@ -3,9 +3,9 @@
 //! It covers terms, votes, the log, commits, and the leadership confirmation that tenures depend on. Commands are opaque.
 //! `now_us` is the node's own time, which only has to be monotonic while the node runs.
 //!
-//! Durable state ([`Persisted`]) counts as written before any output of the same `handle` call is sent. The model copies the real
-//! implementation's awkward behaviour: no pre-vote, elections only after `election_us_max` plus a random delay, a leader that
-//! steps down on any higher term, and a promise not to vote for another leader, which every heartbeat renews.
+//! Durable state ([`Persisted`]) counts as written before any output of the same `handle` call is sent. The model has no pre-vote,
+//! like a cluster during its upgrade. As in every cluster, elections come only after `election_us_max` plus a random delay, a leader
+//! steps down on any higher term, and every heartbeat renews a promise not to vote for another leader.
 
 mod elect;
 mod message;

@@ -3,7 +3,6 @@
 import contextlib
 import http.client
 import itertools
-import json
 import os
 import pathlib
 import stat
@@ -14,7 +13,7 @@ import pytest
 import redis
 from harness import generated_tier, nodes, persistence, resp, sick_disks, testbed
 from harness.backups import backup, equal, fill, read_records, run, write_records
-from harness.persistence import Api
+from harness.persistence import Api, admin
 from harness.testbed import MIB, chain, payload, wait_until
 from ultra_adaptive_kv_cache_engine import EngineError, UltraAdaptiveKVCacheEngine
 
@@ -25,13 +24,6 @@ SERVICES = {"services": {"other": {}}}
 def start(binary):
     with contextlib.ExitStack() as stack:
         yield lambda **sections: stack.enter_context(testbed.start_node(binary, SERVICES | sections))
-
-
-def admin(node, method, path, body=None):
-    connection = http.client.HTTPConnection(node.admin, timeout=120)
-    connection.request(method, path, body and json.dumps(body), {"content-type": "application/json"})
-    response = connection.getresponse()
-    return response.status, json.loads(response.read())
 
 
 def test_a_fresh_node_gets_data_and_metadata(binary, start, connect, tmp_path):

@@ -242,7 +242,7 @@ fn a_bridge_does_not_keep_a_majority_from_its_leader() {
 }
 
 #[test]
-fn without_the_watchdog_a_bridge_blocks_everything() {
+fn a_bridge_blocks_everything_if_the_leader_never_gives_up() {
     let (mut cluster, old) = behind_a_bridge(None, 1);
     let before = cluster.acknowledged.len();
     cluster.run_for(20_000_000);

@@ -82,6 +82,9 @@ const LOG_SINCE: u16 = 11;
 /// The version from which members keep a cut of their entries for a backup, and say which services they use.
 pub const CUTS_SINCE: u16 = 12;
 
+/// The version from which every member understands a pre-vote. An earlier one would take it for a vote.
+pub const PRE_VOTE_SINCE: u16 = 12;
+
 /// Maximum length of a name, an address or a zone, in bytes.
 pub const TEXT_BYTES_MAX: usize = 255;
 

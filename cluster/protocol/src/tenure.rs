@@ -11,14 +11,15 @@
 //! Let a round begin at *t0* (leader's clock), let the longest election timeout be *T*, and let the tenure be D = 0.9 T.
 //!
 //! 1. A round is confirmed by a heartbeat that a majority of voters answered after *t0*. A voter that has heard from its leader
-//!    refuses to vote for the next *T*, even if it restarts meanwhile. The leader itself receives no heartbeat, but does not vote
-//!    before *t0* + *T*. Any other majority shares a voter with this one, so no other leader is elected before *t0* + *T*.
+//!    refuses every vote for the next *T*, even if it restarts meanwhile. The leader itself receives no heartbeat, but votes
+//!    for no other before *t0* + *T*. Any other majority shares a voter with this one, so no other leader is elected before *t0* + *T*.
+//!    Leadership is never transferred, as that would end these promises early.
 //! 2. A holder's request was sent before it arrived, and it arrived before *t0*. Its tenure ends at *sent* + D on its own clock,
 //!    which is before *t0* + *T* even if that clock is a tenth slower than the voters' clocks. That is the reason for the factor
 //!    0.9. For the same reason, the granting leader treats the tenure as expired at *t0* + *T* on its own clock, not at *t0* + D.
 //! 3. So by the time a new leader exists, all tenures from earlier leaders have expired. The new leader waits another *T* before
 //!    it declares a node down to which it has granted nothing, so that the node can find it. For its own grants, it waits until
-//!    its clock has passed *t0* + *T*. A leader that restarts and continues in its old term does not remember its grants; the
+//!    its clock has passed *t0* + *T*. The only voter leads again at once after a restart, and does not remember its grants; the
 //!    same wait covers that case.
 //!
 //! # Why a node holds no tenure when it is declared down
@@ -26,8 +27,7 @@
 //!   decided and applied, not even in a round in progress. The proposal is a compare-and-set on the last change of the node's
 //!   state, so an old proposal cannot mark the node down once it is up again.
 //! - A later leader may inherit the proposal in its log. Its first round is confirmed only when its whole log is committed *and
-//!   applied*, and it grants only to nodes that are alive in that state. openraft's `ensure_linearizable` waits for that after an
-//!   election, but not when a leader restarts and continues, so `Consensus` first has a log entry of its own applied.
+//!   applied*, and it grants only to nodes that are alive in that state. openraft's `ensure_linearizable` waits for that.
 //!
 //! # Why a returning node never serves slots that it lost while it was down
 //! Its slots may have moved to other nodes without its knowledge, and with a tenure it would act as their owner. A request

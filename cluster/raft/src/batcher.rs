@@ -10,7 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use openraft::Raft;
+use openraft::errors::ClientWriteError;
+use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -20,8 +21,7 @@ use ultrakv_cluster_protocol::metadata::{Command, EntryBuilder, Outcome};
 
 use super::control::ControlError;
 use super::registry;
-use super::runtime::AdaptiveTypes;
-use super::types::{AppendTrace, Batch};
+use super::types::{Batch, Raft, RaftTypes};
 
 /// The maximum number of queued commands.
 const WAITING_MAX: usize = 16_384;
@@ -299,7 +299,7 @@ impl PendingItem {
 }
 
 /// Proposes queued commands for as long as the node runs.
-pub(super) async fn run(raft: Raft<AdaptiveTypes>, queue: Arc<Queue>) {
+pub(super) async fn run(raft: Raft, queue: Arc<Queue>) {
     let mut in_flight = FuturesUnordered::new();
     let mut filling = PendingItem::default();
     let mut proposed_at = Instant::now();
@@ -326,30 +326,26 @@ pub(super) async fn run(raft: Raft<AdaptiveTypes>, queue: Arc<Queue>) {
 }
 
 /// Submits one log entry to Raft, and returns a future that waits for it and reports its commands' results.
-async fn propose(
-    raft: &Raft<AdaptiveTypes>,
-    filling: PendingItem,
-) -> impl Future<Output = ()> + use<> {
+async fn propose(raft: &Raft, filling: PendingItem) -> impl Future<Output = ()> + use<> {
     let (bytes, order) = filling.builder.finish();
     metrics::counter!("ultrakv_raft_entries_proposed_total").increment(1);
     metrics::counter!("ultrakv_raft_commands_proposed_total").increment(to_u64(order.len()));
     let submitted = match Batch::new(Bytes::from(bytes)) {
         Ok(batch) => {
-            let (batch, trace) = batch.traced();
-            let submitted = raft.client_write_ff(batch).await;
-            submitted
-                .map(|response| (response, trace))
-                .map_err(|fatal| {
-                    let reason = fatal.to_string();
-                    ControlError::Fatal { reason }
-                })
+            let (responder, response) = ProgressResponder::complete_only();
+            match raft.client_write_ff(batch, Some(responder)).await {
+                Ok(()) => Ok(response),
+                Err(fatal) => Err(ControlError::Fatal {
+                    reason: fatal.to_string(),
+                }),
+            }
         }
         Err(_) => Err(ControlError::TooLarge),
     };
     let mut handles: Vec<_> = filling.handles.into_iter().map(Some).collect();
     async move {
         let results = match submitted {
-            Ok((response, trace)) => results(response.await.ok(), &trace, order.len()),
+            Ok(response) => results(response.await.ok(), order.len()),
             Err(error) => all(order.len(), || CommandResult::NotProposed(error.clone())),
         };
         for (pushed, result) in order.into_iter().zip(results) {
@@ -365,11 +361,7 @@ fn all(count: usize, result: impl Fn() -> CommandResult) -> Vec<CommandResult> {
 }
 
 /// Returns the results of an entry's commands, in their order in the entry.
-fn results(
-    written: Option<ClientWriteResult<AdaptiveTypes>>,
-    trace: &AppendTrace,
-    count: usize,
-) -> Vec<CommandResult> {
+fn results(written: Option<ClientWriteResult<RaftTypes>>, count: usize) -> Vec<CommandResult> {
     match written {
         Some(Ok(response)) => match registry::outcomes(&response.data.0) {
             Some(outcomes) if outcomes.len() == count => {
@@ -377,7 +369,8 @@ fn results(
             }
             _ => all(count, || CommandResult::Unknown),
         },
-        Some(Err(_)) if !trace.is_logged() => all(count, || {
+        // An entry that was logged and then lost has another error, and another leader may still commit it.
+        Some(Err(ClientWriteError::ForwardToLeader(_))) => all(count, || {
             CommandResult::NotProposed(ControlError::NotLeader { leader: None })
         }),
         _ => all(count, || CommandResult::Unknown),

@@ -14,7 +14,7 @@ use ultrakv_wire::NodeId;
 
 /// Delays have a long tail, and a renewal of a tenure adds up several.
 const FACTOR: u32 = 16;
-pub(crate) const SLACK_MAX: Duration = Duration::from_secs(4);
+const SLACK_MAX: Duration = Duration::from_secs(4);
 /// A delay counts in its own window and in the next one.
 const WINDOW_US: u64 = 10_000_000;
 /// The last delay counts for this many heartbeats, in which the nodes that it held up are heard again.

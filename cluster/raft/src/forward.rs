@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
+use openraft::async_runtime::WatchReceiver as _;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::Deadline;
 use ultrakv_base::DebugUnwrap as _;
@@ -483,8 +484,8 @@ impl Consensus {
     async fn leader_replaced(&self, leader: NodeId) {
         let mut metrics = self.inner.raft.server_metrics();
         let leads = |now: Option<RaftId>| now.is_some_and(|now| now.node == leader);
-        let is_known = leads(metrics.borrow().current_leader);
-        let over = metrics.wait_for(|server| !leads(server.current_leader));
+        let is_known = leads(metrics.borrow_watched().current_leader);
+        let over = metrics.wait_until(|server| !leads(server.current_leader));
         if !is_known || over.await.is_err() {
             std::future::pending::<()>().await;
         }
@@ -511,9 +512,7 @@ impl Consensus {
         if !is_retryable || left.is_zero() {
             return Err(failed);
         }
-        // A change of leader ends the wait at once.
-        let mut metrics = self.inner.raft.server_metrics();
-        let _ = tokio::time::timeout(RETRY_DELAY.min(left), metrics.changed()).await;
+        self.leadership_changed(RETRY_DELAY.min(left)).await;
         tokio::time::sleep(Duration::from_millis(1)).await;
         Ok(())
     }

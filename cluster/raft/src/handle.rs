@@ -7,17 +7,19 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use openraft::error::{InitializeError, RaftError};
-use openraft::{Raft, ServerState};
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::{Fatal, InitializeError, RaftError};
+use openraft::storage::RaftLogStorage as _;
+use openraft::{LinearizerOption, RaftLogReader as _, ReadPolicy, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 use ultrakv_actors::{Clock, Deadline, Entropy};
-use ultrakv_base::to_micros;
+use ultrakv_base::{to_micros, to_millis};
 use ultrakv_cluster_protocol::metadata::{
-    Command, EntryBuilder, Found, MemberJoin, MemberState, Outcome, Refusal, View,
+    Command, Found, MemberJoin, MemberState, Outcome, Refusal, View,
 };
 use ultrakv_cluster_transport::peer::{Callers, MessageStream, PeerMessage, Refused};
 use ultrakv_wire::frame::Kind;
@@ -26,18 +28,17 @@ use ultrakv_wire::{Incarnation, NodeId};
 use super::batcher::{self, Queue};
 use super::control::ControlError;
 use super::delays::Delays;
+use super::elections::Promise;
 use super::forward::JoinStatus;
 use super::log::{Disk, LogError, LogStore, MemoryDisk};
 use super::loops::Loops;
-use super::machine::MachineAdapter;
-use super::network::{ClientContext, LastResponses, Network};
+use super::machine::{MachineAdapter, TempFiles};
+use super::network::{ClientContext, Network};
 use super::registry::{Published, Registry};
 use super::rpc::refuse;
-use super::runtime::{Adaptive, AdaptiveTypes};
-use super::status::RaftStatus;
+use super::status::{RaftStatus, unacknowledged};
 use super::timing::{RaftTiming, SnapshotRules, VoterRules};
-use super::types::{Addresses, Batch, RaftId};
-use super::votes::VoteGuard;
+use super::types::{Addresses, Raft, RaftId, RaftTypes, Vote};
 
 /// Where the log, the vote and snapshots are stored.
 #[derive(Clone)]
@@ -110,27 +111,28 @@ impl ConsensusError {
 /// The state that the handle's clones and loops share.
 pub(super) struct Inner {
     pub(super) id: RaftId,
-    pub(super) raft: Raft<AdaptiveTypes>,
+    pub(super) raft: Raft,
     pub(super) client_context: Arc<ClientContext>,
     pub(super) published: Arc<Published>,
     pub(super) queue: Arc<Queue>,
     pub(super) timing: RaftTiming,
     pub(super) snapshots: SnapshotRules,
     pub(super) rules: VoterRules,
-    /// Decides which votes this member refuses; locked while a vote is cast.
-    pub(super) votes: tokio::sync::Mutex<VoteGuard>,
-    /// When a leader was last heard. At first it is the start, since a previous incarnation may have heard one just before.
-    pub(super) leader_heard_us: AtomicU64,
+    pub(super) promise: Promise,
+    /// This member's vote, while it is a voter whose election is due. Until it gets a majority of pre-votes, openraft still names
+    /// the leader of that vote.
+    pub(super) abandoned_vote: Mutex<Option<Vote>>,
     /// The last non-member that addressed this node under a former disk id, and when.
     pub(super) foreign_peer: Mutex<Option<(NodeId, u64)>>,
     /// A semaphore that lets only one snapshot be received at a time.
     pub(super) receiving: Semaphore,
+    pub(super) temp_files: Arc<TempFiles>,
+    /// Closed while nothing reads the log.
+    log_readers: watch::Sender<()>,
     pub(super) reconcile_voters: Notify,
     /// See [`Consensus::allow_shrinking`].
     pub(super) may_shrink: AtomicBool,
     pub(super) fatal: watch::Sender<Option<String>>,
-    /// The term in which this process, as leader, applied an entry of its own; 0 for none.
-    settled_term: AtomicU64,
     is_pristine: bool,
     /// Whether this node is configured to create a cluster.
     is_founder: AtomicBool,
@@ -194,14 +196,17 @@ fn open(plan: &ConsensusPlan, published: &Arc<Published>) -> Result<Opened, Cons
     Ok((log, feeder))
 }
 
-/// Converts openraft's error for a leader-only operation.
-fn failed<E: std::error::Error>(error: &RaftError<RaftId, E>) -> ControlError {
-    match error {
-        RaftError::APIError(_) => ControlError::NotLeader { leader: None },
-        RaftError::Fatal(fatal) => ControlError::Fatal {
-            reason: fatal.to_string(),
-        },
+/// Lets the only voter lead again at once after a restart. No other member can be elected meanwhile.
+async fn resume_as_only_voter(raft: &Raft, id: RaftId) -> Result<(), Fatal<RaftTypes>> {
+    let is_only_voter = raft.with_raft_state(move |state| {
+        let voters = state.membership_state.effective().voter_ids();
+        // A learner may be the leader, and this member is then bound by its promise.
+        state.vote_ref().leader_id().node_id == id && voters.eq([id])
+    });
+    if is_only_voter.await? {
+        raft.trigger().elect(false).await?;
     }
+    Ok(())
 }
 
 impl Consensus {
@@ -222,7 +227,7 @@ impl Consensus {
         let restore = |error: &dyn std::fmt::Display| ConsensusError::Restore {
             reason: error.to_string(),
         };
-        let voted = openraft::storage::RaftLogStorage::read_vote(&mut log).await;
+        let voted = log.get_log_reader().await.read_vote().await;
         let is_pristine = voted.map_err(|error| restore(&error))?.is_none();
         let config = plan.timing.config(plan.snapshots).validate();
         let config = config.map_err(|error| ConsensusError::Timing {
@@ -235,38 +240,33 @@ impl Consensus {
             clock: plan.clock,
             heartbeat: plan.timing.heartbeat,
             is_muted: AtomicBool::new(false),
-            last_responses: LastResponses::default(),
-            snapshot_token: Arc::default(),
+            learners: Mutex::default(),
         });
-        // Computed before openraft starts: a previous incarnation's promise not to vote may bind this member until then.
-        let bound_us = if is_pristine {
-            0
-        } else {
-            let now_us = client_context.clock.boot_us();
-            now_us.saturating_add(to_micros(plan.timing.election_max))
-        };
+        let temp_files = feeder.temp_files();
+        let log_readers = log.readers();
         let network = Network(Arc::clone(&client_context));
-        let raft = Raft::new(id, config.into(), network, Adaptive(log), Adaptive(feeder));
+        let raft = Raft::new(id, config.into(), network, log, feeder).await;
+        let raft = raft.map_err(|error| restore(&error))?;
+        let resumed = resume_as_only_voter(&raft, id).await;
+        resumed.map_err(|error| restore(&error))?;
         let inner = Arc::new(Inner {
             id,
-            raft: raft.await.map_err(|error| restore(&error))?,
-            leader_heard_us: AtomicU64::new(client_context.clock.boot_us()),
+            raft,
+            promise: Promise::new(client_context.clock.clone(), plan.timing.election_max),
             client_context,
             published,
             queue: Arc::default(),
             timing: plan.timing,
             snapshots: plan.snapshots,
             rules: plan.voters,
-            votes: tokio::sync::Mutex::new(VoteGuard::new(
-                bound_us,
-                to_micros(plan.timing.election_max),
-            )),
+            abandoned_vote: Mutex::default(),
             foreign_peer: Mutex::default(),
             receiving: Semaphore::new(1),
+            temp_files,
+            log_readers,
             reconcile_voters: Notify::new(),
             may_shrink: AtomicBool::new(false),
             fatal: watch::Sender::new(None),
-            settled_term: AtomicU64::new(0),
             is_pristine,
             is_founder: AtomicBool::new(false),
             is_shut_down: AtomicBool::new(false),
@@ -371,7 +371,13 @@ impl Consensus {
 
     /// Whether this node is in a cluster, which includes having received log entries but not yet applied any.
     pub(super) fn own_membership_status(&self) -> JoinStatus {
-        let has_log = self.inner.raft.metrics().borrow().last_log_index.is_some();
+        let has_log = self
+            .inner
+            .raft
+            .metrics()
+            .borrow_watched()
+            .last_log_index
+            .is_some();
         if !self.inner.is_pristine || has_log {
             JoinStatus::InOne
         } else if self.inner.is_founder.load(Ordering::SeqCst) {
@@ -426,88 +432,93 @@ impl Consensus {
         }
     }
 
-    /// The leader, as far as this node knows; `None` if this node is the leader but has no quorum.
+    /// The leader, as far as this node knows; `None` if this node is the leader but has no quorum, or a voter that has given it up.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
-        let known = self.inner.raft.server_metrics().borrow().current_leader;
-        let is_muted = self.inner.client_context.is_muted.load(Ordering::SeqCst);
-        known
-            .filter(|leader| *leader != self.inner.id || !is_muted)
-            .map(|leader| leader.node)
+        let server = self.inner.raft.server_metrics();
+        let server = server.borrow_watched();
+        let leader = server.current_leader?;
+        let is_gone = if leader == self.inner.id {
+            self.is_without_quorum()
+        } else {
+            *self.inner.abandoned_vote.lock() == Some(server.vote)
+        };
+        (!is_gone).then_some(leader.node)
     }
 
     /// The term in which this node is the leader with a quorum, as far as it knows.
     #[must_use]
     pub fn leading(&self) -> Option<u64> {
-        let is_muted = self.inner.client_context.is_muted.load(Ordering::SeqCst);
-        self.leads().filter(|_| !is_muted)
+        if self.is_without_quorum() {
+            return None;
+        }
+        self.leads()
+    }
+
+    fn is_without_quorum(&self) -> bool {
+        self.inner.client_context.is_muted.load(Ordering::SeqCst)
     }
 
     /// The term in which this node is the leader, with or without a quorum.
     pub(crate) fn leads(&self) -> Option<u64> {
         let server = self.inner.raft.server_metrics();
-        let server = server.borrow();
+        let server = server.borrow_watched();
         let leads = server.state == ServerState::Leader;
         leads.then_some(server.vote.leader_id().term)
     }
 
-    /// Waits until the leader may have changed.
-    pub(crate) async fn leadership_changed(&self) {
-        let mut server = self.inner.raft.server_metrics();
-        server.mark_unchanged();
-        // openraft does not report when this node is muted or unmuted.
-        let _ = tokio::time::timeout(self.inner.timing.heartbeat, server.changed()).await;
+    /// Waits until this node's role or the known leader changes, but no longer than `timeout`.
+    pub(crate) async fn leadership_changed(&self, timeout: Duration) {
+        let mut metrics = self.inner.raft.server_metrics();
+        let known = metrics.borrow_watched().clone();
+        let changed = metrics.wait_until(|now| {
+            now.state != known.state || now.current_leader != known.current_leader
+        });
+        if let Ok(Err(_)) = tokio::time::timeout(timeout, changed).await {
+            // Raft has stopped, and a caller's loop must not spin.
+            tokio::time::sleep(timeout).await;
+        }
     }
 
     /// Confirms this node's leadership with messages sent after this call, and waits until everything committed by then is applied
-    /// here. Returns that log index.
-    ///
-    /// A restarted leader continues in its term, and openraft then neither knows its commit index nor waits for its logged entries.
-    /// Applying an entry of its own before the first confirmation in a term makes up for both.
+    /// here, which includes the logs of all earlier leaders. Returns that log index.
     pub(crate) async fn confirm_leadership(&self) -> Result<u64, ControlError> {
         let term = self.leads();
         let term = term.ok_or(ControlError::NotLeader { leader: None })?;
+        let option =
+            LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.round_timeout());
         tokio::select! {
             biased;
-            confirmed = self.confirm(term) => confirmed,
-            // openraft does not respond to a deposed leader's call until another leader has overwritten its entries.
+            confirmed = self.inner.raft.ensure_linearizable(option) => match confirmed {
+                Ok(read_point) => Ok(read_point.index()),
+                Err(RaftError::APIError(_)) => Err(ControlError::NotLeader { leader: None }),
+                Err(RaftError::Fatal(fatal)) => Err(ControlError::Fatal { reason: fatal.to_string() }),
+            },
+            // openraft would wait for a deposed leader's first entry until another leader has overwritten it.
             () = self.deposed(term) => Err(ControlError::NotLeader { leader: self.leader() }),
         }
-    }
-
-    async fn confirm(&self, term: u64) -> Result<u64, ControlError> {
-        if self.inner.settled_term.load(Ordering::SeqCst) != term {
-            let (bytes, _) = EntryBuilder::new().finish();
-            let nothing = Batch::new(bytes.into()).map_err(|_| ControlError::TooLarge)?;
-            let written = self.inner.raft.client_write(nothing).await;
-            written.map_err(|error| failed(&error))?;
-            self.inner.settled_term.store(term, Ordering::SeqCst);
-        }
-        let confirmed = self.inner.raft.ensure_linearizable().await;
-        let index = confirmed.map_err(|error| failed(&error))?;
-        Ok(index.map_or(0, |index| index.index))
     }
 
     /// Waits until this node is no longer the leader in this term.
     async fn deposed(&self, term: u64) {
         let mut metrics = self.inner.raft.server_metrics();
         let leads = |state, of: u64| state == ServerState::Leader && of == term;
-        let over = metrics.wait_for(|server| !leads(server.state, server.vote.leader_id().term));
+        let over = metrics.wait_until(|server| !leads(server.state, server.vote.leader_id().term));
         if over.await.is_err() {
             std::future::pending::<()>().await; // Raft is stopping, and the caller has a deadline.
         }
     }
 
-    /// Refuses all votes before this instant. Every vote that was requested earlier has been cast when this returns, so the next
-    /// leadership confirmation would detect a new leader.
-    pub(crate) async fn refuse_votes_until(&self, until_us: u64) {
-        self.inner.votes.lock().await.withhold_until(until_us);
+    /// Refuses all votes for the longest election timeout. Every vote that was requested earlier has been cast when this returns, so
+    /// the next leadership confirmation would detect a new leader.
+    pub(crate) async fn withhold_votes(&self) {
+        self.inner.promise.renew_after_votes().await;
     }
 
     /// The Raft status as this node sees it.
     #[must_use]
     pub fn status(&self) -> RaftStatus {
-        let metrics = self.inner.raft.metrics().borrow().clone();
+        let metrics = self.inner.raft.metrics().borrow_watched().clone();
         let index = |id: Option<super::types::LogId>| id.map_or(0, |id| id.index);
         let membership = metrics.membership_config.membership();
         RaftStatus {
@@ -515,7 +526,7 @@ impl Consensus {
             role: metrics.state.into(),
             term: metrics.current_term,
             leader: self.leader(),
-            is_without_quorum: self.inner.client_context.is_muted.load(Ordering::SeqCst),
+            is_without_quorum: self.is_without_quorum(),
             last_index: metrics.last_log_index.unwrap_or(0),
             applied_index: self.applied_index(),
             snapshot_index: index(metrics.snapshot),
@@ -525,9 +536,9 @@ impl Consensus {
                 .collect::<BTreeSet<_>>()
                 .into_iter()
                 .collect(),
-            learners: membership.learner_ids().collect(),
+            learners: membership.non_write_voter_ids().collect(),
             is_joint: membership.get_joint_config().len() > 1,
-            millis_since_quorum_ack: metrics.millis_since_quorum_ack,
+            millis_since_quorum_ack: unacknowledged(&metrics).map(to_millis),
             fatal: self.inner.fatal.borrow().clone(),
         }
     }
@@ -603,13 +614,15 @@ impl Consensus {
         self.inner.receive_snapshot(peer, first, stream).await;
     }
 
-    /// Stops Raft on this node, waits until all its tasks have ended, and fails the queued proposals.
+    /// Stops Raft on this node, waits until it has closed its store, and fails the queued proposals.
     pub async fn shutdown(&self) {
         self.inner.is_shut_down.store(true, Ordering::SeqCst);
         self.loops.stop().await;
         self.inner.queue.close();
-        if let Err(error) = self.inner.raft.shutdown().await {
+        if let Err(error) = self.inner.raft.try_shutdown().await {
             tracing::warn!(code = "raft_stop_failed", %error, "consensus did not shut down cleanly");
         }
+        // openraft waits only for its main task.
+        self.inner.log_readers.closed().await;
     }
 }

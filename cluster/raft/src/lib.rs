@@ -6,6 +6,7 @@
 mod batcher;
 mod control;
 mod delays;
+mod elections;
 #[cfg(any(test, feature = "sabotage"))]
 mod fault_injection;
 mod forward;
@@ -19,14 +20,12 @@ mod recover;
 mod registry;
 mod responder;
 mod rpc;
-mod runtime;
 pub mod snapshot;
 mod status;
 pub mod tenure;
 mod timing;
 pub mod types;
 mod voters;
-mod votes;
 mod watchdog;
 
 #[cfg(test)]

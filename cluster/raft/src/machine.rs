@@ -9,15 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use openraft::storage::{RaftStateMachine, Snapshot};
-use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
+use futures::{Stream, TryStreamExt as _};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::{Mutex, RwLock};
 use tokio::task::spawn_blocking;
 
-use super::snapshot::SnapshotFile;
-use super::types::{
-    Entry, LogId, Outcome, RaftTypes, SnapshotMeta, StorageError, StoredMembership,
-};
+use super::snapshot::{Header, SnapshotFile};
+use super::types::{Entry, LogId, Outcome, RaftTypes, Snapshot, SnapshotMeta, StoredMembership};
 
 /// The chunks of a machine's state as it was at one instant, each at most [`super::snapshot::CHUNK_BYTES_MAX`].
 pub type Frozen = Box<dyn Iterator<Item = Bytes> + Send>;
@@ -60,8 +59,21 @@ pub(crate) struct MachineAdapter<M> {
     applied: Arc<RwLock<Applied<M>>>,
     /// The snapshot directory. `None` if snapshots only allow log compaction and are never loaded.
     folder: Option<PathBuf>,
-    next_file_number: Arc<AtomicU64>,
+    temp_files: Arc<TempFiles>,
     publishing: Arc<Mutex<()>>,
+}
+
+/// Names the files of snapshots that are being written or received.
+pub(crate) struct TempFiles {
+    folder: PathBuf,
+    next_number: AtomicU64,
+}
+
+impl TempFiles {
+    pub(crate) fn next(&self) -> SnapshotFile {
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        SnapshotFile::at(self.folder.join(format!("{number}.aside")))
+    }
 }
 
 /// Writes a frozen state to a file.
@@ -69,7 +81,7 @@ pub struct SnapshotWriter {
     /// The frozen state to write. It is behind a lock only because openraft shares snapshot builders between threads.
     frozen: Mutex<Option<io::Result<Frozen>>>,
     meta: SnapshotMeta,
-    temp_path: PathBuf,
+    temp_file: SnapshotFile,
     folder: Option<PathBuf>,
     publishing: Arc<Mutex<()>>,
 }
@@ -84,9 +96,9 @@ impl<M: Machine> MachineAdapter<M> {
         recover(folder, purged)?;
         let mut applied = Applied::new(machine);
         match SnapshotFile::current(folder).read() {
-            Ok((meta, mut chunks)) => {
+            Ok((header, mut chunks)) => {
                 applied.machine.install(&mut chunks)?;
-                applied.advance_to(meta);
+                applied.advance_to(header.into_meta());
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -103,16 +115,32 @@ impl<M: Machine> MachineAdapter<M> {
     fn with(applied: Applied<M>, folder: Option<PathBuf>) -> Self {
         Self {
             applied: Arc::new(RwLock::new(applied)),
+            temp_files: Arc::new(TempFiles {
+                folder: folder.clone().unwrap_or_default(),
+                next_number: AtomicU64::new(0),
+            }),
             folder,
-            next_file_number: Arc::new(AtomicU64::new(0)),
             publishing: Arc::default(),
         }
     }
 
-    fn temp_path(&self) -> (u64, PathBuf) {
-        let number = self.next_file_number.fetch_add(1, Ordering::Relaxed);
-        let folder = self.folder.clone().unwrap_or_default();
-        (number, folder.join(format!("{number}.aside")))
+    pub(crate) fn temp_files(&self) -> Arc<TempFiles> {
+        Arc::clone(&self.temp_files)
+    }
+
+    /// Applies committed entries, makes them visible to readers, and returns their outcomes.
+    pub(crate) fn apply_all(
+        &self,
+        entries: impl IntoIterator<Item = Entry>,
+    ) -> io::Result<Vec<Outcome>> {
+        let mut applied = self.applied.write();
+        let mut outcomes = Vec::new();
+        for entry in entries {
+            outcomes.push(applied.apply(entry)?);
+        }
+        let last = applied.last.map_or(0, |last| last.index);
+        applied.machine.applied(last);
+        Ok(outcomes)
     }
 }
 
@@ -131,11 +159,7 @@ impl<M: Machine> Applied<M> {
         self.machine.applied(self.last.map_or(0, |last| last.index));
     }
 
-    #[expect(
-        clippy::result_large_err,
-        reason = "the library's error; boxing it would only move it"
-    )]
-    fn apply(&mut self, entry: Entry) -> Result<Outcome, StorageError> {
+    fn apply(&mut self, entry: Entry) -> io::Result<Outcome> {
         debug_assert!(
             self.last.is_none_or(|last| last.index < entry.log_id.index),
             "no entry is applied twice"
@@ -143,8 +167,7 @@ impl<M: Machine> Applied<M> {
         let outcome = match entry.payload {
             EntryPayload::Blank => Outcome::default(),
             EntryPayload::Normal(batch) => {
-                let applied = self.machine.apply(entry.log_id.index, batch.bytes());
-                Outcome(applied.map_err(|error| StorageIOError::apply(entry.log_id, &error))?)
+                Outcome(self.machine.apply(entry.log_id.index, batch.bytes())?)
             }
             EntryPayload::Membership(members) => {
                 self.membership = StoredMembership::new(Some(entry.log_id), members);
@@ -156,34 +179,14 @@ impl<M: Machine> Applied<M> {
     }
 }
 
-fn snapshot_error(error: &io::Error) -> StorageError {
-    StorageIOError::write_snapshot(None, error).into()
-}
-
-#[expect(
-    clippy::result_large_err,
-    reason = "openraft's traits return this error"
-)]
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, StorageError> {
-    let done = spawn_blocking(work).await.map_err(io::Error::other);
-    done.and_then(|result| result)
-        .map_err(|error| snapshot_error(&error))
-}
-
 /// Lowest `nice` value of a snapshot thread, which uses a core for about a second and has no waiter. It is not deprioritized
 /// further because it briefly locks parts of the directory that applying entries needs.
 const SNAPSHOT_NICE: i32 = 0;
 
 /// Runs long blocking work at no more than normal priority, although Raft's own threads have a raised priority.
-#[expect(
-    clippy::result_large_err,
-    reason = "openraft's traits return this error"
-)]
 async fn blocking_at_normal_priority<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, StorageError> {
+) -> io::Result<T> {
     let run = move || {
         let raised_nice = rustix::process::getpriority_process(None).ok();
         let raised_nice = raised_nice.filter(|nice| *nice < SNAPSHOT_NICE);
@@ -199,21 +202,21 @@ async fn blocking_at_normal_priority<T: Send + 'static>(
         raised_nice.into_iter().for_each(set_nice);
         done
     };
-    blocking(run).await
+    spawn_blocking(run).await?
 }
 
 impl RaftSnapshotBuilder<RaftTypes> for SnapshotWriter {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<RaftTypes>, StorageError> {
+    type SnapshotData = SnapshotFile;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let frozen = self.frozen.lock().take();
-        let frozen = frozen
-            .ok_or_else(|| snapshot_error(&io::Error::other("the snapshot was already built")))?;
-        let frozen = frozen.map_err(|error| snapshot_error(&error))?;
+        let frozen = frozen.ok_or_else(|| io::Error::other("the snapshot was already built"))??;
         let meta = self.meta.clone();
-        let temp_file = SnapshotFile::at(self.temp_path.clone());
+        let temp_file = self.temp_file.clone();
         let Some(folder) = self.folder.clone() else {
             return Ok(Snapshot {
                 meta,
-                snapshot: Box::new(temp_file),
+                snapshot: temp_file,
             });
         };
         let publishing = Arc::clone(&self.publishing);
@@ -227,18 +230,15 @@ impl RaftSnapshotBuilder<RaftTypes> for SnapshotWriter {
                 fs::remove_file(temp_file.path())?;
                 return Ok(later);
             }
-            let file = temp_file.publish(&folder)?;
-            Ok(Snapshot {
-                meta,
-                snapshot: Box::new(file),
-            })
+            let snapshot = temp_file.publish(&folder)?;
+            Ok(Snapshot { meta, snapshot })
         })
         .await
     }
 }
 
-/// Cleans up the temporary snapshots that a crash left: partly written, partly received, or received but not installed. The log is
-/// purged during an install, so such a file may be the only copy of the purged entries.
+/// Cleans up the temporary snapshots that a crash left: partly written, partly received, or received but not installed. Release
+/// 0.3.0 purged the log during an install, so such a file may be the only copy of the purged entries.
 fn recover(folder: &Path, purged: Option<LogId>) -> io::Result<()> {
     let mut covered = current(folder)?.and_then(|snapshot| snapshot.meta.last_log_id);
     for entry in fs::read_dir(folder)? {
@@ -250,7 +250,8 @@ fn recover(folder: &Path, purged: Option<LogId>) -> io::Result<()> {
         {
             continue;
         }
-        if covered < purged && file.verify().is_ok_and(|meta| meta.last_log_id == purged) {
+        let ends_at_purge = |header: Header| header.into_meta().last_log_id == purged;
+        if covered < purged && file.verify().is_ok_and(ends_at_purge) {
             file.publish(folder)?;
             covered = purged;
         } else {
@@ -265,12 +266,12 @@ fn recover(folder: &Path, purged: Option<LogId>) -> io::Result<()> {
 }
 
 /// Returns the snapshot that would be loaded at startup.
-fn current(folder: &Path) -> io::Result<Option<Snapshot<RaftTypes>>> {
+fn current(folder: &Path) -> io::Result<Option<Snapshot>> {
     let file = SnapshotFile::current(folder);
     match file.read() {
-        Ok((meta, _)) => Ok(Some(Snapshot {
-            meta,
-            snapshot: Box::new(file),
+        Ok((header, _)) => Ok(Some(Snapshot {
+            meta: header.into_meta(),
+            snapshot: file,
         })),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
@@ -278,82 +279,72 @@ fn current(folder: &Path) -> io::Result<Option<Snapshot<RaftTypes>>> {
 }
 
 impl<M: Machine> RaftStateMachine<RaftTypes> for MachineAdapter<M> {
+    type SnapshotData = SnapshotFile;
     type SnapshotBuilder = SnapshotWriter;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let applied = self.applied.read();
         Ok((applied.last, applied.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcome>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<RaftTypes>>> + Unpin + OptionalSend,
     {
-        let mut applied = self.applied.write();
-        let mut outcomes = Vec::new();
-        for entry in entries {
-            outcomes.push(applied.apply(entry)?);
+        let (entries, responders): (Vec<_>, Vec<_>) = entries.try_collect().await?;
+        // A proposer reads the view as soon as it has its outcome, so that is sent last.
+        let outcomes = self.apply_all(entries)?;
+        for (responder, outcome) in responders.into_iter().zip(outcomes) {
+            if let Some(responder) = responder {
+                responder.send(outcome);
+            }
         }
-        let last = applied.last.map_or(0, |last| last.index);
-        applied.machine.applied(last);
-        Ok(outcomes)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotWriter {
-        let (number, temp_path) = self.temp_path();
         let applied = self.applied.read();
-        let last = applied
-            .last
-            .map_or_else(String::new, |last| last.to_string());
         SnapshotWriter {
             frozen: Mutex::new(Some(applied.machine.freeze())),
             meta: SnapshotMeta {
                 last_log_id: applied.last,
                 last_membership: applied.membership.clone(),
-                snapshot_id: format!("{last}-{number}"),
             },
-            temp_path,
+            temp_file: self.temp_files.next(),
             folder: self.folder.clone(),
             publishing: Arc::clone(&self.publishing),
         }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotFile>, StorageError> {
-        Ok(Box::new(SnapshotFile::at(self.temp_path().1)))
-    }
-
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,
-        snapshot: Box<SnapshotFile>,
-    ) -> Result<(), StorageError> {
+        snapshot: SnapshotFile,
+    ) -> io::Result<()> {
         let meta = meta.clone();
         let folder = self.folder.clone().ok_or_else(|| {
-            snapshot_error(&io::Error::other(
-                "a member without persistent storage was sent a snapshot",
-            ))
+            io::Error::other("a member without persistent storage was sent a snapshot")
         })?;
         let applied = Arc::clone(&self.applied);
         let publishing = Arc::clone(&self.publishing);
-        blocking(move || {
+        spawn_blocking(move || {
             let (_, mut chunks) = snapshot.read()?;
             let _guard = publishing.lock();
             let mut applied = applied.write();
             applied.machine.install(&mut chunks)?;
             applied.advance_to(meta);
-            if *snapshot != SnapshotFile::current(&folder) {
+            if snapshot != SnapshotFile::current(&folder) {
                 snapshot.publish(&folder)?;
             }
             Ok(())
         })
-        .await
+        .await?
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<RaftTypes>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let Some(folder) = self.folder.clone() else {
             return Ok(None);
         };
-        blocking(move || current(&folder)).await
+        spawn_blocking(move || current(&folder)).await?
     }
 }

@@ -1,61 +1,51 @@
-//! Background loops around openraft: the quorum watchdog, the pace of elections, voter changes and log compaction.
-//!
-//! They carry out what the pure state machines decide.
+//! Background loops around openraft: the quorum watchdog, voter changes and log compaction.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use openraft::{ChangeMembers, ServerState};
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::{ChangeMembers, Instant as _, ServerState};
+use tokio::time::Instant;
 use ultrakv_base::to_micros;
 use ultrakv_cluster_protocol::metadata::MemberState;
-use ultrakv_wire::NodeId;
 
 use super::handle::{Consensus, Inner};
-use super::network::ClientContext;
+use super::status::unacknowledged;
 use super::types::{Addresses, RaftId};
 use super::voters::{self, LeaderView, MemberView, Step, VOTERS_KEPT};
 use super::watchdog::{Observation, Watchdog};
 
-const SLACK_GAUGE: &str = "ultrakv_raft_slack_seconds";
 /// Timeout after which a membership change is re-evaluated. The change may still complete.
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A change of members restarts the snapshots that are being sent, so changes of learners wait for them, until this long after the
-/// last change.
-const LEARNER_WAIT_MAX: Duration = Duration::from_secs(30);
-/// The slack is logged from this length on, and again whenever it has doubled.
-const LOGGED_SLACK_MIN: Duration = Duration::from_millis(500);
 /// Interval between checks of the log size.
 const LOG_SIZE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of staggered snapshot thresholds, spread over the last quarter of the log size limit.
 const SNAPSHOT_STAGGER_STEPS: u64 = 5;
 
 impl Inner {
-    /// Watches for Raft stopping, and for this leader losing its quorum.
+    /// Publishes openraft's state, and watches for Raft stopping and for this leader losing its quorum.
     pub(super) async fn watch(&self) {
-        let mut watchdog = Watchdog::new(to_micros(self.timing.election_max));
         let every = self.timing.election_max / 8;
+        let mut watchdog = Watchdog::new(to_micros(self.timing.election_max));
         let mut metrics = self.raft.metrics();
         loop {
             let seen = metrics.borrow_and_update().clone();
+            let is_leader = seen.state == ServerState::Leader;
             metrics::gauge!("ultrakv_raft_term").set(lossy(seen.current_term));
             metrics::gauge!("ultrakv_raft_applied_index")
                 .set(lossy(self.published.applied_index()));
-            metrics::gauge!("ultrakv_raft_is_leader")
-                .set(f64::from(u8::from(seen.state == ServerState::Leader)));
+            metrics::gauge!("ultrakv_raft_is_leader").set(f64::from(u8::from(is_leader)));
             if let Err(fatal) = &seen.running_state {
                 return self.report_fatal(fatal.to_string());
             }
-            let is_leader = seen.state == ServerState::Leader;
+            let membership = seen.membership_config.membership();
+            *self.client_context.learners.lock() = membership.non_write_voter_ids().collect();
             let observation = Observation {
                 term: is_leader.then_some(seen.current_term),
-                has_peers: seen.membership_config.membership().voter_ids().count() > 1,
-                acked_before_us: seen
-                    .millis_since_quorum_ack
-                    .map(|millis| millis.saturating_mul(1000)),
+                acked_before_us: unacknowledged(&seen).map(to_micros),
                 slack_us: to_micros(self.client_context.delays.slack()),
             };
             self.set_muted(watchdog.step(self.client_context.clock.boot_us(), observation));
-            // openraft publishes metrics on every tick, and a fatal error immediately.
             let changed = tokio::time::timeout(every, metrics.changed()).await;
             if matches!(changed, Ok(Err(_))) {
                 // A fatal error is published as the last metrics value. A panic publishes nothing.
@@ -63,63 +53,6 @@ impl Inner {
             }
             tokio::time::sleep(every / 4).await;
         }
-    }
-
-    /// Measures how late this node's timers are, and holds openraft's elections back by the slack. A node that wakes from a pause thus
-    /// hears its leader before it stands against it.
-    pub(super) async fn pace_elections(&self) {
-        let ClientContext { clock, delays, .. } = &*self.client_context;
-        let every = self.timing.election_max / 8;
-        let mut known_vote = None;
-        let mut voted_us = 0;
-        let mut last_leader = None;
-        let mut logged_slack = Duration::ZERO;
-        loop {
-            let due_us = clock.boot_us() + to_micros(every);
-            tokio::time::sleep(every).await;
-            delays.record(self.id.node, delays.since(due_us));
-            let vote = self.raft.server_metrics().borrow().vote;
-            if Some(vote) != known_vote {
-                known_vote = Some(vote);
-                voted_us = clock.boot_us();
-            }
-            if vote.is_committed() {
-                last_leader = Some(vote.leader_id().node_id.node);
-            }
-            let slack = delays.slack();
-            // Only its own candidacy is waited for. Otherwise a quick candidate that cannot win would always be a term ahead.
-            let awaits_votes =
-                vote.leader_id().node_id == self.id && delays.since(voted_us) < slack / 4;
-            let silence = delays.since(self.leader_heard_us.load(Ordering::SeqCst));
-            let mut silence_max = self.timing.election_max;
-            // A leader that has announced its stop is not slow, and no entry is served until it has a successor.
-            if !last_leader.is_some_and(|leader| self.has_stepped_aside(leader)) {
-                silence_max += slack;
-            }
-            let is_due = silence >= silence_max && !awaits_votes;
-            self.raft.runtime_config().elect(is_due);
-            metrics::gauge!(SLACK_GAUGE).set(slack.as_secs_f64());
-            if slack >= LOGGED_SLACK_MIN.max(2 * logged_slack) {
-                logged_slack = slack;
-                let slack_seconds = slack.as_secs_f64();
-                tracing::info!(
-                    slack_seconds,
-                    "this node or a peer is slow, so failovers take longer"
-                );
-            } else if slack.is_zero() && !logged_slack.is_zero() {
-                logged_slack = slack;
-                tracing::info!("failovers take their usual time again");
-            }
-        }
-    }
-
-    /// Whether a member is draining, and has handed over all its slots.
-    fn has_stepped_aside(&self, node: NodeId) -> bool {
-        let view = self.published.view();
-        let record = view.members().get(node);
-        let counts = view.slots().counts().get(&node);
-        record.is_some_and(|record| record.state == MemberState::Draining)
-            && counts.is_none_or(|counts| counts.owned + counts.following == 0)
     }
 
     fn report_fatal(&self, reason: String) {
@@ -132,23 +65,18 @@ impl Inner {
     }
 
     /// Mutes or unmutes this leader. A muted leader sends nothing, so that the other members may elect another.
-    fn set_muted(&self, is_silent: bool) {
-        if self
+    fn set_muted(&self, is_muted: bool) {
+        let was_muted = self
             .client_context
             .is_muted
-            .swap(is_silent, Ordering::SeqCst)
-            == is_silent
-        {
-            return;
-        }
-        self.raft.runtime_config().heartbeat(!is_silent);
-        if is_silent {
+            .swap(is_muted, Ordering::SeqCst);
+        if is_muted && !was_muted {
             metrics::counter!("ultrakv_raft_quorum_lost_total").increment(1);
             tracing::warn!(
                 code = "quorum_lost",
                 "this leader lost its quorum and stops sending, so that another leader can be elected"
             );
-        } else {
+        } else if was_muted && !is_muted {
             tracing::info!("this member resumes sending Raft messages");
         }
     }
@@ -190,29 +118,21 @@ impl Consensus {
     /// Reconciles the voter set while this node is the leader.
     pub(super) async fn reconcile(&self) {
         let rules = self.inner.rules;
-        let mut led: Option<(u64, u64)> = None;
-        let mut learners_wait_until_us = 0;
+        let mut led: Option<(u64, Instant)> = None;
         loop {
             let notified = self.inner.reconcile_voters.notified();
             let _ = tokio::time::timeout(rules.every, notified).await;
             let Some(term) = self.leading() else {
+                // Without a quorum, the members' silence says nothing about them.
                 led = None;
                 continue;
             };
-            let now_us = self.clock().boot_us();
-            let since_us = led
-                .filter(|(led, _)| *led == term)
-                .map_or(now_us, |led| led.1);
-            led = Some((term, since_us));
-            let is_sending_snapshot = self.inner.client_context.is_sending_snapshot();
-            let holds_learners = is_sending_snapshot && now_us < learners_wait_until_us;
-            let step = self.step(since_us, holds_learners);
+            led.take_if(|(known, _)| *known != term);
+            let (_, since) = led.get_or_insert_with(|| (term, Instant::now()));
+            let step = self.step(since.elapsed());
             match tokio::time::timeout(MEMBERSHIP_CHANGE_TIMEOUT, step).await {
-                Ok(true) => {
-                    learners_wait_until_us = self.clock().boot_us() + to_micros(LEARNER_WAIT_MAX);
-                    // There may be more to do.
-                    self.inner.reconcile_voters.notify_one();
-                }
+                // There may be more to do.
+                Ok(true) => self.inner.reconcile_voters.notify_one(),
                 Ok(false) => {}
                 Err(_) => tracing::warn!(
                     code = "voter_change_slow",
@@ -223,18 +143,12 @@ impl Consensus {
     }
 
     /// Makes one membership change if one is due. Returns whether a change was made.
-    async fn step(&self, since_us: u64, holds_learners: bool) -> bool {
+    async fn step(&self, leading_time: Duration) -> bool {
         // Stale state would treat current members as non-members.
         if self.confirm_leadership().await.is_err() {
             return false;
         }
-        let mut leader_view = self.leader_view(since_us);
-        leader_view.holds_learners = holds_learners;
-        self.inner
-            .client_context
-            .last_responses
-            .retain(|id| leader_view.known.iter().any(|seen| seen.id == *id));
-        let Some(step) = voters::next(&leader_view) else {
+        let Some(step) = voters::next(&self.leader_view(leading_time)) else {
             return false;
         };
         tracing::info!(?step, "changing the Raft membership");
@@ -268,18 +182,17 @@ impl Consensus {
         }
     }
 
-    fn leader_view(&self, since_us: u64) -> LeaderView {
+    fn leader_view(&self, leading_time: Duration) -> LeaderView {
         let rules = self.inner.rules;
-        let metrics = self.inner.raft.metrics().borrow().clone();
+        let metrics = self.inner.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let last = metrics.last_log_index.unwrap_or(0);
-        let now_us = self.clock().boot_us();
         let view = self.view();
         let known = membership.nodes().map(|(id, _)| {
             let matched = metrics.replication.as_ref().and_then(|all| all.get(id));
             let matched = matched.copied().flatten().map(|log| log.index);
-            let last_response_us = self.inner.client_context.last_responses.of(id);
-            let silent_us = now_us.saturating_sub(last_response_us.unwrap_or(0).max(since_us));
+            let acknowledged = metrics.heartbeat.as_ref().and_then(|all| all.get(id));
+            let silence = acknowledged.copied().flatten().map(|at| at.elapsed());
             let is_me = *id == self.inner.id;
             let lags = matched.is_none_or(|matched| last.saturating_sub(matched) > rules.lag_max);
             // A member that has stopped is marked down, and so is no longer leaving, before it counts as silent here.
@@ -287,12 +200,12 @@ impl Consensus {
                 .members()
                 .get(id.node)
                 .is_some_and(|it| it.state == MemberState::Down);
-            let is_responsive = !is_down
-                && last_response_us.is_some()
-                && silent_us < to_micros(self.inner.timing.election_max) * 2;
+            let silence_max = self.inner.timing.election_max * 2;
+            let is_responsive = !is_down && silence.is_some_and(|silence| silence < silence_max);
+            let silence = silence.unwrap_or(Duration::MAX).min(leading_time);
             MemberView {
                 id: *id,
-                is_dead: !is_me && silent_us >= to_micros(rules.dead_after),
+                is_dead: !is_me && silence >= rules.dead_after,
                 is_caught_up: is_me || is_responsive && !lags,
             }
         });
@@ -329,7 +242,7 @@ impl Consensus {
         let view = self.view();
         let status = self.status();
         let metrics = self.inner.raft.metrics();
-        let changed_at = *metrics.borrow().membership_config.log_id();
+        let changed_at = *metrics.borrow_watched().membership_config.log_id();
         let is_changing =
             status.is_joint || changed_at.is_some_and(|at| at.index > status.applied_index);
         let can_vote = |id: &RaftId| {

@@ -3,58 +3,43 @@
 //! It limits each message's duration and size, sends a snapshot on one stream, and sends nothing while this member has to be
 //! silent.
 
-use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use openraft::error::{
-    Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Timeout, Unreachable,
-};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{OptionalSend, RPCTypes, RaftNetwork, RaftNetworkFactory, Snapshot, StorageIOError};
+use openraft::type_config::TypeConfigExt as _;
+use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2, StorageError};
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use tokio::fs::File;
 use tokio::io::AsyncReadExt as _;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
 use ultrakv_actors::Clock;
 use ultrakv_base::to_u64;
 use ultrakv_cluster_transport::peer::{Callers, MessageStream, PeerError, PeerMessage, Refused};
-use ultrakv_wire::frame::{Kind, WireError};
+use ultrakv_wire::frame::Kind;
 
 use super::delays::Delays;
 use super::rpc::{
-    APPEND_BYTES_MAX, APPEND_BYTES_MIN, PIECE_BYTES_MAX, PieceHead, SnapshotHead, VoteHead, pack,
+    APPEND_BYTES_MAX, APPEND_BYTES_MIN, AppendResponse, Candidacy, PIECE_BYTES_MAX, PieceHead,
+    SnapshotHead, VoteHead, malformed, pack,
 };
-use super::runtime::AdaptiveTypes;
-use super::types::{Addresses, RaftId, Vote};
+use super::snapshot::SnapshotFile;
+use super::types::{Addresses, RaftId, RaftTypes, Snapshot, Vote};
 
 /// Timeout for a peer to accept a stream.
 const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-type RpcError = RPCError<RaftId, Addresses, RaftError<RaftId>>;
-type SnapshotFailure = StreamingError<AdaptiveTypes, Fatal<RaftId>>;
-
-/// When each member last responded to this node as its leader.
-#[derive(Debug, Default)]
-pub(super) struct LastResponses(Mutex<BTreeMap<RaftId, u64>>);
-
-impl LastResponses {
-    fn record(&self, member: RaftId, now_us: u64) {
-        self.0.lock().insert(member, now_us);
-    }
-
-    pub(super) fn of(&self, member: &RaftId) -> Option<u64> {
-        self.0.lock().get(member).copied()
-    }
-
-    pub(super) fn retain(&self, is_member: impl Fn(&RaftId) -> bool) {
-        self.0.lock().retain(|member, _| is_member(member));
-    }
-}
+type RpcError = RPCError<RaftTypes>;
+type SnapshotFailure = StreamingError<RaftTypes>;
 
 /// State shared by the Raft clients of all other members.
 pub(super) struct ClientContext {
@@ -64,16 +49,9 @@ pub(super) struct ClientContext {
     pub(super) heartbeat: Duration,
     /// While set, this member sends nothing as leader, so that the members it can still reach may elect another.
     pub(super) is_muted: AtomicBool,
-    pub(super) last_responses: LastResponses,
     pub(super) delays: Delays,
-    /// Each snapshot that is being sent holds a clone.
-    pub(super) snapshot_token: Arc<()>,
-}
-
-impl ClientContext {
-    pub(super) fn is_sending_snapshot(&self) -> bool {
-        Arc::strong_count(&self.snapshot_token) > 1
-    }
+    /// The members that do not vote, in order. A change arrives here a moment later.
+    pub(super) learners: Mutex<Vec<RaftId>>,
 }
 
 /// Creates the RPC clients for other members.
@@ -85,9 +63,11 @@ pub(super) struct RaftClient {
     context: Arc<ClientContext>,
     /// Message size limit in bytes: halved after a timeout, doubled after a success.
     bytes_max: usize,
+    /// In a client that sends only heartbeats, when a learner's next one is due.
+    heartbeat_due: Option<Instant>,
 }
 
-impl RaftNetworkFactory<AdaptiveTypes> for Network {
+impl RaftNetworkFactory<RaftTypes> for Network {
     type Network = RaftClient;
 
     async fn new_client(&mut self, target: RaftId, _node: &Addresses) -> RaftClient {
@@ -95,147 +75,162 @@ impl RaftNetworkFactory<AdaptiveTypes> for Network {
             target,
             context: Arc::clone(&self.0),
             bytes_max: APPEND_BYTES_MAX,
+            heartbeat_due: None,
+        }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: RaftId, node: &Addresses) -> RaftClient {
+        RaftClient {
+            heartbeat_due: Some(Instant::now()),
+            ..self.new_client(target, node).await
         }
     }
 }
 
-/// Error for a message that was not sent because this leader is muted.
-#[derive(Debug, thiserror::Error)]
-#[error("this leader lost its quorum and stopped sending, so that another leader can be elected")]
-struct Muted;
+fn unreachable(error: impl std::error::Error + 'static) -> Unreachable<RaftTypes> {
+    Unreachable::new(&error)
+}
 
-fn wire_error(error: &WireError) -> RpcError {
-    Unreachable::new(error).into()
+fn unreadable_file(error: io::Error) -> SnapshotFailure {
+    StorageError::read_snapshot(None, RaftTypes::err_from_error(&error)).into()
 }
 
 impl RaftClient {
-    /// Sends a request with a deadline of nine tenths of openraft's timeout. It gets only a quarter of the slack, because
-    /// openraft sends no heartbeats while a change of members waits for the running requests.
-    async fn call(
+    /// Sends a request, and decodes the header of its response. The deadline is nine tenths of openraft's timeout and a quarter of
+    /// the slack, since the member gets no further heartbeat while one is in flight.
+    async fn call<R: DeserializeOwned>(
         &self,
+        action: RPCTypes,
         message: PeerMessage,
         option: &RPCOption,
-    ) -> Result<PeerMessage, PeerError> {
-        let context = &self.context;
-        let slack = context.delays.slack_for(self.target.node);
-        let deadline = context
-            .clock
-            .deadline(option.hard_ttl() * 9 / 10 + slack / 4);
-        let sent_us = context.clock.boot_us();
-        let response = context
-            .callers
-            .call(self.target.node, message, deadline)
-            .await?;
-        context
-            .delays
-            .record(self.target.node, context.delays.since(sent_us));
-        context
-            .last_responses
-            .record(self.target, context.clock.boot_us());
-        Ok(response)
+    ) -> Result<R, RpcError> {
+        let ClientContext {
+            callers,
+            clock,
+            delays,
+            ..
+        } = &*self.context;
+        let peer = self.target.node;
+        let timeout = option.hard_ttl() * 9 / 10 + delays.slack_for(peer) / 4;
+        let sent_us = clock.boot_us();
+        let response = match callers.call(peer, message, clock.deadline(timeout)).await {
+            Ok(response) => response,
+            Err(PeerError::Deadline { .. }) => return Err(self.timed_out(action, timeout).into()),
+            // All other errors are immediate and must not be retried without a backoff.
+            Err(error) => return Err(unreachable(error).into()),
+        };
+        delays.record(peer, delays.since(sent_us));
+        Ok(response.header().map_err(unreachable)?)
     }
 
-    fn failed(&self, error: &PeerError, action: RPCTypes, option: &RPCOption) -> RpcError {
-        match error {
-            PeerError::Deadline { .. } => RPCError::Timeout(Timeout {
-                action,
-                id: self.context.me,
-                target: self.target,
-                timeout: option.hard_ttl(),
-            }),
-            // All other errors are immediate and must not be retried without a backoff.
-            _ => RPCError::Unreachable(Unreachable::new(error)),
+    fn check_not_muted(&self) -> Result<(), Unreachable<RaftTypes>> {
+        if self.context.is_muted.load(Ordering::SeqCst) {
+            return Err(Unreachable::from_string("this leader has lost its quorum"));
+        }
+        Ok(())
+    }
+
+    fn timed_out(&self, action: RPCTypes, timeout: Duration) -> Timeout<RaftTypes> {
+        Timeout {
+            action,
+            id: self.context.me,
+            target: self.target,
+            timeout,
         }
     }
 
-    #[expect(
-        clippy::result_large_err,
-        reason = "openraft's traits return this error"
-    )]
+    /// Limits a learner to one heartbeat in each interval. openraft sends one to every member whenever leadership is confirmed,
+    /// which each member's tenure needs, so the messages would grow with the square of the cluster's size.
+    async fn pace_heartbeat(&mut self) {
+        let Some(due) = &mut self.heartbeat_due else {
+            return;
+        };
+        let found = self.context.learners.lock().binary_search(&self.target);
+        if found.is_ok() {
+            tokio::time::sleep_until(*due).await;
+            *due = Instant::now() + self.context.heartbeat;
+        }
+    }
+
+    async fn request_vote(
+        &self,
+        action: RPCTypes,
+        rpc: VoteRequest<RaftTypes>,
+        option: &RPCOption,
+    ) -> Result<VoteResponse<RaftTypes>, RpcError> {
+        let head = VoteHead {
+            to: self.target,
+            request: Candidacy {
+                vote: rpc.vote,
+                last_log_id: rpc.last_log_id,
+            },
+            is_pre_vote: action == RPCTypes::PreVote,
+        };
+        let message = PeerMessage::new(Kind::RaftVote, &head, Bytes::new());
+        self.call(action, message.map_err(unreachable)?, option)
+            .await
+    }
+
     async fn send_snapshot(
         &self,
         vote: Vote,
-        snapshot: Snapshot<AdaptiveTypes>,
-    ) -> Result<SnapshotResponse<RaftId>, SnapshotFailure> {
-        let unreadable = |error: &std::io::Error| {
-            SnapshotFailure::from(openraft::StorageError::from(StorageIOError::read_snapshot(
-                None, error,
-            )))
-        };
-        let file = File::open(snapshot.snapshot.path()).await;
-        let mut file = file.map_err(|error| unreadable(&error))?;
-        let metadata = file.metadata().await.map_err(|error| unreadable(&error))?;
+        snapshot: SnapshotFile,
+    ) -> Result<SnapshotResponse<RaftTypes>, SnapshotFailure> {
+        let mut file = File::open(snapshot.path()).await.map_err(unreadable_file)?;
+        let metadata = file.metadata().await.map_err(unreadable_file)?;
+        // If a newer file has replaced it meanwhile, the member refuses the mismatch, and the snapshot is sent again.
+        let read = spawn_blocking(move || snapshot.read()).await;
+        let (header, _) = read.map_err(unreachable)?.map_err(unreadable_file)?;
         let head = SnapshotHead {
             to: self.target,
             vote,
-            meta: snapshot.meta,
+            meta: header,
             file_bytes: metadata.len(),
         };
         let mut stream = self.open(&head).await?;
-        let _sending = Arc::clone(&self.context.snapshot_token);
         let mut at = 0;
         while at < head.file_bytes {
-            let piece = read_piece(&mut file).await;
-            let piece = piece.map_err(|error| unreadable(&error))?;
+            let piece = read_piece(&mut file).await.map_err(unreadable_file)?;
             let len = to_u64(piece.len());
             if len == 0 {
-                return Err(unreadable(&std::io::ErrorKind::UnexpectedEof.into()));
+                return Err(unreadable_file(io::ErrorKind::UnexpectedEof.into()));
             }
             let message = PeerMessage::new(Kind::RaftSnapshot, &PieceHead { at }, piece);
-            let message = message.map_err(|error| Unreachable::new(&error))?;
-            let sent = stream.send(message).await;
-            sent.map_err(|error| Unreachable::new(&error))?;
+            let sent = stream.send(message.map_err(unreachable)?).await;
+            sent.map_err(unreachable)?;
             at = at.saturating_add(len);
         }
-        self.await_install(&mut *stream).await
+        Ok(self.await_install(&mut *stream).await?)
     }
 
-    #[expect(
-        clippy::result_large_err,
-        reason = "openraft's traits return this error"
-    )]
-    async fn open(&self, head: &SnapshotHead) -> Result<Box<dyn MessageStream>, SnapshotFailure> {
+    async fn open(
+        &self,
+        head: &SnapshotHead,
+    ) -> Result<Box<dyn MessageStream>, Unreachable<RaftTypes>> {
         let first = PeerMessage::new(Kind::RaftSnapshot, head, Bytes::new());
-        let first = first.map_err(|error| Unreachable::new(&error))?;
+        let first = first.map_err(unreachable)?;
         let deadline = self.context.clock.deadline(STREAM_OPEN_TIMEOUT);
         let opened = self.context.callers.open(self.target.node, first, deadline);
-        Ok(opened.await.map_err(|error| Unreachable::new(&error))?)
+        opened.await.map_err(unreachable)
     }
 
-    #[expect(
-        clippy::result_large_err,
-        reason = "openraft's traits return this error"
-    )]
     async fn await_install(
         &self,
         stream: &mut dyn MessageStream,
-    ) -> Result<SnapshotResponse<RaftId>, SnapshotFailure> {
-        let peer = self.target.node;
-        let response = stream.receive().await;
-        let response = response.and_then(|response| {
-            response.ok_or_else(|| PeerError::Lost {
-                peer,
-                reason: "the stream ended without a response".to_owned(),
-            })
-        });
-        let response = response.map_err(|error| Unreachable::new(&error))?;
+    ) -> Result<SnapshotResponse<RaftTypes>, Unreachable<RaftTypes>> {
+        let response = stream.receive().await.map_err(unreachable)?;
+        let response = response
+            .ok_or_else(|| Unreachable::from_string("the stream ended without a response"))?;
         if response.kind == Kind::Refusal {
-            let refused: Refused = response
-                .header()
-                .map_err(|error| Unreachable::new(&error))?;
-            return Err(Unreachable::new(&refused).into());
+            let refused: Refused = response.header().map_err(unreachable)?;
+            return Err(unreachable(refused));
         }
-        self.context
-            .last_responses
-            .record(self.target, self.context.clock.boot_us());
-        let vote = response
-            .header()
-            .map_err(|error| Unreachable::new(&error))?;
+        let vote = response.header().map_err(unreachable)?;
         Ok(SnapshotResponse::new(vote))
     }
 }
 
-async fn read_piece(file: &mut File) -> std::io::Result<Bytes> {
+async fn read_piece(file: &mut File) -> io::Result<Bytes> {
     let mut piece = BytesMut::with_capacity(PIECE_BYTES_MAX);
     while piece.len() < PIECE_BYTES_MAX {
         let remaining = PIECE_BYTES_MAX - piece.len();
@@ -247,82 +242,74 @@ async fn read_piece(file: &mut File) -> std::io::Result<Bytes> {
     Ok(piece.freeze())
 }
 
-impl RaftNetwork<AdaptiveTypes> for RaftClient {
+/// It has no transfer of leadership, which would break the members' promises not to vote.
+impl RaftNetworkV2<RaftTypes> for RaftClient {
+    type SnapshotData = SnapshotFile;
+
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<AdaptiveTypes>,
+        rpc: AppendEntriesRequest<RaftTypes>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<RaftId>, RpcError> {
-        if self.context.is_muted.load(Ordering::SeqCst) {
-            return Err(Unreachable::new(&Muted).into());
-        }
-        let packed = pack(self.target, rpc, self.bytes_max).map_err(|error| wire_error(&error))?;
-        match self.call(packed.message, &option).await {
-            Ok(response) => {
-                self.bytes_max = (self.bytes_max * 2).min(APPEND_BYTES_MAX);
-                let response = response.header().map_err(|error| wire_error(&error))?;
-                Ok(match (response, packed.cut_at) {
-                    (AppendEntriesResponse::Success, Some(at)) => {
-                        AppendEntriesResponse::PartialSuccess(Some(at))
-                    }
-                    (response, _) => response,
-                })
+    ) -> Result<AppendResult<RaftTypes>, RpcError> {
+        self.pace_heartbeat().await;
+        self.check_not_muted()?;
+        let previous = rpc.prev_log_id;
+        let packed = pack(self.target, rpc, self.bytes_max).map_err(unreachable)?;
+        let response = self.call(RPCTypes::AppendEntries, packed.message, &option);
+        let response = response.await;
+        match response {
+            Ok(_) => self.bytes_max = (self.bytes_max * 2).min(APPEND_BYTES_MAX),
+            Err(RPCError::Timeout(_)) => {
+                self.bytes_max = (self.bytes_max / 2).max(APPEND_BYTES_MIN)
             }
-            Err(error) => {
-                if matches!(error, PeerError::Deadline { .. }) {
-                    self.bytes_max = (self.bytes_max / 2).max(APPEND_BYTES_MIN);
-                }
-                Err(self.failed(&error, RPCTypes::AppendEntries, &option))
+            Err(_) => {}
+        }
+        match (response?, previous) {
+            (AppendResponse::Success, _) => Ok(Ok(packed.last)),
+            (AppendResponse::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
+            (AppendResponse::Conflict, Some(log_id)) => {
+                Ok(Err(AppendError::Conflict { log_id, hint: None }))
+            }
+            (AppendResponse::Conflict, None) => {
+                Err(unreachable(malformed("a conflict before the first entry")).into())
             }
         }
     }
 
     async fn vote(
         &mut self,
-        rpc: VoteRequest<RaftId>,
+        rpc: VoteRequest<RaftTypes>,
         option: RPCOption,
-    ) -> Result<VoteResponse<RaftId>, RpcError> {
-        let head = VoteHead {
-            to: self.target,
-            request: rpc,
-        };
-        let message = PeerMessage::new(Kind::RaftVote, &head, Bytes::new());
-        let response = self
-            .call(message.map_err(|error| wire_error(&error))?, &option)
-            .await;
-        let response = response.map_err(|error| self.failed(&error, RPCTypes::Vote, &option))?;
-        response.header().map_err(|error| wire_error(&error))
+    ) -> Result<VoteResponse<RaftTypes>, RpcError> {
+        self.request_vote(RPCTypes::Vote, rpc, &option).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<RaftTypes>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<RaftTypes>, RpcError> {
+        self.request_vote(RPCTypes::PreVote, rpc, &option).await
     }
 
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<AdaptiveTypes>,
+        snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
-    ) -> Result<SnapshotResponse<RaftId>, SnapshotFailure> {
-        if self.context.is_muted.load(Ordering::SeqCst) {
-            return Err(Unreachable::new(&Muted).into());
-        }
+    ) -> Result<SnapshotResponse<RaftTypes>, SnapshotFailure> {
+        self.check_not_muted()?;
         let timeout = option.hard_ttl();
-        let sending = tokio::time::timeout(timeout, self.send_snapshot(vote, snapshot));
+        let sending = tokio::time::timeout(timeout, self.send_snapshot(vote, snapshot.snapshot));
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
-            sent = sending => match sent {
-                Ok(sent) => sent,
-                Err(_) => Err(Timeout {
-                    action: RPCTypes::InstallSnapshot,
-                    id: self.context.me,
-                    target: self.target,
-                    timeout,
-                }
-                .into()),
-            },
+            sent = sending => sent.map_err(|_| self.timed_out(RPCTypes::InstallSnapshot, timeout))?,
         }
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(self.context.heartbeat))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(self.context.heartbeat)))
     }
 }

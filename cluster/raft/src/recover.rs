@@ -2,7 +2,7 @@
 //!
 //! The cluster and the store get new ids, so the old members can neither join it nor send it their log.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
@@ -60,14 +60,10 @@ pub async fn force_new_cluster(
     forced.map_err(|refusal| io::Error::other(refusal.to_string()))?;
 
     let id = RaftId { node, disk };
-    let voters = Membership::new(
-        vec![BTreeSet::from([id])],
-        BTreeMap::from([(id, Addresses::default())]),
-    );
+    let voters = Membership::from(BTreeMap::from([(id, Addresses::default())]));
     let meta = SnapshotMeta {
         last_log_id: Some(last),
         last_membership: StoredMembership::new(Some(last), voters),
-        snapshot_id: format!("{last}-{cluster}"),
     };
     let mut freeze = state.freeze().map_err(io::Error::other)?;
     let chunks = std::iter::from_fn(|| freeze.next_chunk().map(Into::into));
@@ -75,8 +71,8 @@ pub async fn force_new_cluster(
     snapshot.write(&meta, chunks)?;
     snapshot.sync()?;
     let vote = Vote::new(last.leader_id.term + 1, id);
-    log.save_vote(&vote).await.map_err(io::Error::other)?;
-    log.purge(last).await.map_err(io::Error::other)?;
+    log.save_vote(&vote).await?;
+    log.purge(last).await?;
     drop(log);
 
     renameat_with(CWD, folder, CWD, backup, RenameFlags::EXCHANGE)?;
@@ -89,15 +85,15 @@ async fn replay(mut log: LogStore, folder: &Path) -> io::Result<(State, LogId)> 
     let published = Published::new();
     let registry = Registry::new(Arc::clone(&published));
     let mut adapter = MachineAdapter::open(&folder.join("snapshots"), log.purged(), registry)?;
+    let mut reader = log.get_log_reader().await;
     loop {
-        let (last, _) = adapter.applied_state().await.map_err(io::Error::other)?;
+        let (last, _) = adapter.applied_state().await?;
         let next = last.map_or(0, |last| last.index + 1);
-        let items = log.try_get_log_entries(next..next + STEP_ITEMS).await;
-        let items = items.map_err(io::Error::other)?;
+        let items = reader.try_get_log_entries(next..next + STEP_ITEMS).await?;
         if items.is_empty() {
             let last = last.ok_or_else(|| io::Error::other("it holds no cluster"))?;
             return Ok((State::resume(View::clone(&published.view())), last));
         }
-        adapter.apply(items).await.map_err(io::Error::other)?;
+        adapter.apply_all(items)?;
     }
 }

@@ -3,14 +3,12 @@
 //! It accepts a message only if it is addressed to this member, and if the leader or candidate in it is the node that the
 //! sender's certificate names.
 
-use std::cmp::Ordering;
 use std::mem::DropGuard;
 use std::path::PathBuf;
-use std::sync::atomic;
 
 use bytes::Bytes;
-use openraft::Snapshot;
-use openraft::raft::AppendEntriesResponse;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::raft::VoteRequest;
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt as _;
 use ultrakv_base::errors;
@@ -21,11 +19,11 @@ use ultrakv_wire::frame::Kind;
 
 use super::handle::Inner;
 use super::rpc::{
-    AppendHead, PIECE_BYTES_MAX, PieceHead, SnapshotHead, VoteHead, encode_response, is_vote_of,
-    refuse, unpack, unreadable,
+    AppendHead, AppendResponse, PIECE_BYTES_MAX, PieceHead, SnapshotHead, VoteHead,
+    encode_response, refuse, unpack, unreadable,
 };
-use super::snapshot::SnapshotFile;
-use super::types::{RaftId, Vote};
+use super::snapshot::{Header, SnapshotFile};
+use super::types::{RaftId, Snapshot, Vote};
 
 fn stopped(error: &dyn std::fmt::Display) -> Refused {
     refuse(
@@ -67,7 +65,7 @@ impl Inner {
                 "wait until the member whose disk was lost is removed",
             ));
         }
-        if !is_vote_of(vote, peer) {
+        if vote.leader_id().node_id.node != peer {
             return Err(refuse(
                 "raft_other_node",
                 "the certificate names another node than the message",
@@ -105,17 +103,14 @@ impl Inner {
         let rpc = unpack(head, message.payload).map_err(|error| unreadable(&error))?;
         self.admit(to, &rpc.vote, peer)?;
         let done = self.raft.append_entries(rpc).await;
-        let done = done.map_err(|error| stopped(&error))?;
-        if !matches!(done, AppendEntriesResponse::HigherVote(_)) {
-            self.leader_heard_us.store(
-                self.client_context.clock.boot_us(),
-                atomic::Ordering::SeqCst,
-            );
+        let response = AppendResponse::from(done.map_err(|error| stopped(&error))?);
+        if !matches!(response, AppendResponse::HigherVote(_)) {
+            self.promise.renew();
         }
-        encode_response(&done, Bytes::new())
+        encode_response(&response, Bytes::new())
     }
 
-    /// Handles a candidate's vote request. While this member may not vote for it, the request is refused without reaching openraft.
+    /// Handles a candidate's request for a vote or a pre-vote. While this member's promise holds, the request never reaches openraft.
     pub(super) async fn vote(
         &self,
         peer: NodeId,
@@ -123,26 +118,20 @@ impl Inner {
     ) -> Result<PeerMessage, Refused> {
         let head: VoteHead = message.header().map_err(|error| unreadable(&error))?;
         self.admit(head.to, &head.request.vote, peer)?;
-        let candidate = head.request.vote.leader_id().node_id;
-        // Held until openraft has decided, so that the next round sees every vote cast.
-        let mut votes = self.votes.lock().await;
-        if self.raft.server_metrics().borrow().vote.is_committed() {
-            votes.on_leader_established();
-        }
-        if !votes.may_grant(candidate, self.client_context.clock.boot_us()) {
-            return Err(refuse(
+        let _permit = self.promise.permit_vote().await.ok_or_else(|| {
+            refuse(
                 "raft_vote_bound",
-                "this voter keeps to a leader that it knows, or gave the candidate its vote in vain",
-                "stand again later",
-            ));
-        }
-        let done = self.raft.vote(head.request).await;
-        let done = done.map_err(|error| stopped(&error))?;
-        if done.vote_granted {
-            votes.record_grant(candidate, self.client_context.clock.boot_us());
-        }
-        drop(votes);
-        encode_response(&done, Bytes::new())
+                "this voter has promised its last leader not to vote yet",
+                "run for election again later",
+            )
+        })?;
+        let request = VoteRequest::new(head.request.vote, head.request.last_log_id);
+        let done = if head.is_pre_vote {
+            self.raft.pre_vote(request).await
+        } else {
+            self.raft.vote(request).await
+        };
+        encode_response(&done.map_err(|error| stopped(&error))?, Bytes::new())
     }
 
     /// Receives and installs a snapshot, and responds on its stream.
@@ -174,12 +163,9 @@ impl Inner {
     ) -> Result<Vote, Refused> {
         let head: SnapshotHead = first.header().map_err(|error| unreadable(&error))?;
         self.admit(head.to, &head.vote, peer)?;
-        let own_vote = self.raft.metrics().borrow().vote;
-        // Votes are only partially ordered. A sender whose vote is not at least ours is not our leader.
-        if !matches!(
-            head.vote.partial_cmp(&own_vote),
-            Some(Ordering::Equal | Ordering::Greater)
-        ) {
+        let own_vote = self.raft.metrics().borrow_watched().vote;
+        // The sender is a former leader.
+        if head.vote < own_vote {
             return Ok(own_vote);
         }
         let _permit = self.receiving.try_acquire().map_err(|_| {
@@ -189,25 +175,26 @@ impl Inner {
                 "send it again later",
             )
         })?;
-        let file = self.raft.begin_receiving_snapshot().await;
-        let file = file.map_err(|error| stopped(&error))?;
+        let file = self.temp_files.next();
         let temp_file = DropGuard::new(file.path().to_owned(), remove);
         receive(&file, head.file_bytes, stream).await?;
-        let checked = SnapshotFile::clone(&file);
-        let meta = head.meta.clone();
-        tokio::task::spawn_blocking(move || check(&checked, &meta))
+        let checked = file.clone();
+        let header = head.meta.clone();
+        tokio::task::spawn_blocking(move || check(&checked, &header))
             .await
             .map_err(|error| stopped(&error))??;
-        // Keep the file whatever happens now: the log may be purged behind it.
+        // Keep the file even if this call is cancelled, since the state machine may still read it.
         let path = DropGuard::dismiss(temp_file);
         let snapshot = Snapshot {
-            meta: head.meta,
+            meta: head.meta.into_meta(),
             snapshot: file,
         };
         let done = self.raft.install_full_snapshot(head.vote, snapshot).await;
         let done = done.map_err(|error| stopped(&error))?;
         // The state machine has renamed the file, unless openraft ignored the snapshot.
         remove(path);
+        // The leader takes the response for an acknowledgement, as it does that of a heartbeat.
+        self.promise.renew();
         Ok(done.vote)
     }
 }
@@ -253,10 +240,10 @@ fn damaged(error: &std::io::Error) -> Refused {
     refuse("raft_snapshot_damaged", &error.to_string(), "send it again")
 }
 
-/// Verifies the whole file, because a corrupt one would make the state machine stop the node. Also flushes it, because openraft
-/// purges the log without waiting for the state machine.
-fn check(file: &SnapshotFile, meta: &super::types::SnapshotMeta) -> Result<(), Refused> {
-    if file.verify().map_err(|error| damaged(&error))? != *meta {
+/// Verifies the whole file, because a corrupt one would make the state machine stop the node. Also flushes it, because the log
+/// is purged behind it once it is installed.
+fn check(file: &SnapshotFile, header: &Header) -> Result<(), Refused> {
+    if file.verify().map_err(|error| damaged(&error))? != *header {
         return Err(bad_piece(0));
     }
     file.sync().map_err(|error| disk_error(&error))

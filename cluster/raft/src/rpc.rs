@@ -4,15 +4,14 @@
 
 use bytes::{Bytes, BytesMut};
 use openraft::EntryPayload;
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use serde::{Deserialize, Serialize};
 use ultrakv_base::{DebugUnwrap as _, to_usize};
 use ultrakv_cluster_transport::peer::{PeerMessage, Refused};
-use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, WireError};
 
-use super::runtime::AdaptiveTypes;
-use super::types::{Batch, Entry, LogId, Membership, RaftId, SnapshotMeta, Vote};
+use super::snapshot::Header;
+use super::types::{Batch, Entry, LogId, Membership, RaftId, RaftTypes, Vote};
 
 /// Maximum bytes of log entries per message, well below the frame limit. A message always holds at least one entry.
 pub(super) const APPEND_BYTES_MAX: usize = 2 << 20;
@@ -45,12 +44,42 @@ enum EntryKind {
     Members(u32),
 }
 
+/// The response to an append-entries request.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum AppendResponse {
+    /// The member has all entries of the message.
+    Success,
+    /// The member lacks the entry before those of the message.
+    Conflict,
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<RaftTypes>> for AppendResponse {
+    fn from(result: AppendResult<RaftTypes>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
+
 /// Header of a vote request.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct VoteHead {
     pub(super) to: RaftId,
     #[serde(rename = "ask")]
-    pub(super) request: openraft::raft::VoteRequest<RaftId>,
+    pub(super) request: Candidacy,
+    /// Whether the sender only asks if it would get the vote, which changes nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_pre_vote: bool,
+}
+
+/// A candidate and the end of its log. Unlike openraft's request, it cannot claim a transfer of leadership.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Candidacy {
+    pub(super) vote: Vote,
+    pub(super) last_log_id: Option<LogId>,
 }
 
 /// Header of the first message of a snapshot stream. The file follows in pieces.
@@ -58,7 +87,7 @@ pub(super) struct VoteHead {
 pub(super) struct SnapshotHead {
     pub(super) to: RaftId,
     pub(super) vote: Vote,
-    pub(super) meta: SnapshotMeta,
+    pub(super) meta: Header,
     pub(super) file_bytes: u64,
 }
 
@@ -71,20 +100,19 @@ pub(super) struct PieceHead {
 /// An encoded append-entries message, which may hold only a prefix of the entries.
 pub(super) struct Packed {
     pub(super) message: PeerMessage,
-    /// The last entry included, if not all entries fit.
-    pub(super) cut_at: Option<LogId>,
+    /// The last entry included, or the one before the request if it has none.
+    pub(super) last: Option<LogId>,
 }
 
 /// Encodes as many entries as fit in about `bytes_max` bytes, and always at least one.
 pub(super) fn pack(
     to: RaftId,
-    rpc: AppendEntriesRequest<AdaptiveTypes>,
+    rpc: AppendEntriesRequest<RaftTypes>,
     bytes_max: usize,
 ) -> Result<Packed, WireError> {
     let mut payload = BytesMut::new();
     let mut entries = Vec::with_capacity(rpc.entries.len());
-    let count = rpc.entries.len();
-    let mut cut_at = None;
+    let mut last = rpc.prev_log_id;
     for entry in rpc.entries {
         let bytes = match &entry.payload {
             EntryPayload::Blank => Bytes::new(),
@@ -101,13 +129,12 @@ pub(super) fn pack(
             EntryPayload::Membership(_) => EntryKind::Members(len),
         };
         payload.extend_from_slice(&bytes);
-        cut_at = Some(entry.log_id);
+        last = Some(entry.log_id);
         entries.push(EntryHead {
             log_id: entry.log_id,
             what: kind,
         });
     }
-    let cut_at = cut_at.filter(|_| entries.len() < count);
     let head = AppendHead {
         to,
         vote: rpc.vote,
@@ -117,7 +144,7 @@ pub(super) fn pack(
     };
     Ok(Packed {
         message: PeerMessage::new(Kind::RaftAppend, &head, payload.freeze())?,
-        cut_at,
+        last,
     })
 }
 
@@ -125,7 +152,7 @@ pub(super) fn pack(
 pub(super) fn unpack(
     head: AppendHead,
     mut payload: Bytes,
-) -> Result<AppendEntriesRequest<AdaptiveTypes>, WireError> {
+) -> Result<AppendEntriesRequest<RaftTypes>, WireError> {
     let mut take_payload = |len: u32| {
         let len = to_usize(len);
         (len <= payload.len())
@@ -166,18 +193,11 @@ fn encode(members: &Membership) -> Result<Bytes, WireError> {
     Ok(bytes.into())
 }
 
-fn malformed(reason: &str) -> WireError {
+pub(super) fn malformed(reason: &str) -> WireError {
     WireError::Header {
         kind: Kind::RaftAppend,
         reason: reason.to_owned(),
     }
-}
-
-/// Whether the leader or candidate in `vote` is the node `peer`.
-pub(super) fn is_vote_of(vote: &Vote, peer: NodeId) -> bool {
-    vote.leader_id()
-        .voted_for()
-        .is_some_and(|id| id.node == peer)
 }
 
 /// Encodes a response.

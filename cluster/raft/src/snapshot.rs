@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use ultrakv_base::to_usize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::types::SnapshotMeta;
+use super::types::{LogId, SnapshotMeta, StoredMembership};
 
 /// Maximum chunk size, which bounds the allocation that a corrupt length can cause.
 pub const CHUNK_BYTES_MAX: usize = 4 << 20;
@@ -28,6 +29,35 @@ const CURRENT: &str = "snapshot";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotFile {
     path: PathBuf,
+}
+
+/// The first chunk of a snapshot's file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Header {
+    last_log_id: Option<LogId>,
+    last_membership: StoredMembership,
+    /// Set only in the files of release 0.3.0 and earlier. Such a member refuses a file unless it is announced with this id.
+    snapshot_id: String,
+}
+
+impl From<SnapshotMeta> for Header {
+    fn from(meta: SnapshotMeta) -> Self {
+        Self {
+            last_log_id: meta.last_log_id,
+            last_membership: meta.last_membership,
+            snapshot_id: String::new(),
+        }
+    }
+}
+
+impl Header {
+    /// The part of the log that the snapshot covers.
+    pub(crate) fn into_meta(self) -> SnapshotMeta {
+        SnapshotMeta {
+            last_log_id: self.last_log_id,
+            last_membership: self.last_membership,
+        }
+    }
 }
 
 fn damaged(what: &str) -> io::Error {
@@ -117,10 +147,8 @@ impl SnapshotFile {
     ) -> io::Result<()> {
         let mut out = BufWriter::new(File::create(&self.path)?);
         out.write_all(MAGIC)?;
-        write_chunk(
-            &mut out,
-            &rmp_serde::to_vec(meta).map_err(io::Error::other)?,
-        )?;
+        let header = rmp_serde::to_vec(&Header::from(meta.clone()));
+        write_chunk(&mut out, &header.map_err(io::Error::other)?)?;
         let mut unflushed_bytes = 0;
         for chunk in chunks.filter(|chunk| !chunk.is_empty()) {
             write_chunk(&mut out, &chunk)?;
@@ -139,22 +167,22 @@ impl SnapshotFile {
             .sync_all()
     }
 
-    /// Returns the snapshot's metadata and an iterator over its chunks.
+    /// Returns the snapshot's header and an iterator over its chunks.
     ///
     /// # Errors
     /// If the file cannot be read or its header is corrupt.
-    pub fn read(&self) -> io::Result<(SnapshotMeta, Chunks)> {
+    pub fn read(&self) -> io::Result<(Header, Chunks)> {
         let mut file = BufReader::new(File::open(&self.path)?);
         let mut magic = [0; 8];
         file.read_exact(&mut magic)?;
         if &magic != MAGIC {
             return Err(damaged("wrong magic number"));
         }
-        let meta = read_chunk(&mut file)?;
-        let meta =
-            rmp_serde::from_slice(&meta).map_err(|_| damaged("its header cannot be decoded"))?;
+        let header = read_chunk(&mut file)?;
+        let header =
+            rmp_serde::from_slice(&header).map_err(|_| damaged("its header cannot be decoded"))?;
         Ok((
-            meta,
+            header,
             Chunks {
                 file,
                 is_done: false,
@@ -162,14 +190,14 @@ impl SnapshotFile {
         ))
     }
 
-    /// Reads and checks the whole file, and returns its metadata.
+    /// Reads and checks the whole file, and returns its header.
     ///
     /// # Errors
     /// If the file cannot be read or is corrupt.
-    pub fn verify(&self) -> io::Result<SnapshotMeta> {
-        let (meta, mut chunks) = self.read()?;
+    pub fn verify(&self) -> io::Result<Header> {
+        let (header, mut chunks) = self.read()?;
         chunks.try_for_each(|chunk| chunk.map(drop))?;
-        Ok(meta)
+        Ok(header)
     }
 
     /// Makes the file and its directory entry durable.

@@ -1,9 +1,20 @@
 //! One node's Raft status, as reported to operators.
 
-use openraft::ServerState;
+use std::time::Duration;
+
+use openraft::{Instant as _, RaftMetrics, ServerState};
 use ultrakv_wire::NodeId;
 
-use super::types::RaftId;
+use super::types::{RaftId, RaftTypes};
+
+/// The time since a majority last acknowledged this member as its leader, if one has in this term. The only voter needs no message.
+pub(super) fn unacknowledged(metrics: &RaftMetrics<RaftTypes>) -> Option<Duration> {
+    let is_only_voter = metrics.membership_config.voter_ids().eq([metrics.id]);
+    if is_only_voter && metrics.state == ServerState::Leader {
+        return Some(Duration::ZERO);
+    }
+    metrics.last_quorum_acked.map(|at| at.elapsed())
+}
 
 /// A member's Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
@@ -60,7 +71,7 @@ pub struct RaftStatus {
     pub learners: Vec<RaftId>,
     /// Whether a change of voters is in progress (joint consensus).
     pub is_joint: bool,
-    /// Time since a quorum last acknowledged the leader. Set on the leader only, as of its last metrics update.
+    /// Time since a quorum last acknowledged the leader. Set on the leader only.
     pub millis_since_quorum_ack: Option<u64>,
     /// Why consensus stopped; the node must then stop too.
     pub fatal: Option<String>,

@@ -1,6 +1,7 @@
 //! Tests of the storage with openraft's conformance suite, and of cases that the suite does not cover.
 
 mod cluster;
+mod elections;
 mod faults;
 pub(crate) mod fixture;
 mod kills;
@@ -11,16 +12,15 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::RaftSnapshotBuilder;
 use openraft::storage::RaftStateMachine;
-use openraft::testing::{StoreBuilder, Suite};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::{RaftSnapshotBuilder, StorageError};
 use tempfile::TempDir;
 use ultrakv_actors::{Clock, Entropy};
 
 use super::log::LogStore;
 use super::machine::{Frozen, Machine, MachineAdapter};
-use super::runtime::{Adaptive, AdaptiveTypes};
-use super::types::StorageError;
+use super::types::RaftTypes;
 
 /// A test state machine that records every batch applied to it.
 #[derive(Default)]
@@ -46,19 +46,10 @@ impl Machine for ToyMachine {
 
 struct FreshStoreBuilder;
 
-impl StoreBuilder<AdaptiveTypes, Adaptive<LogStore>, Adaptive<MachineAdapter<ToyMachine>>, TempDir>
-    for FreshStoreBuilder
-{
+impl StoreBuilder<RaftTypes, LogStore, MachineAdapter<ToyMachine>, TempDir> for FreshStoreBuilder {
     async fn build(
         &self,
-    ) -> Result<
-        (
-            TempDir,
-            Adaptive<LogStore>,
-            Adaptive<MachineAdapter<ToyMachine>>,
-        ),
-        StorageError,
-    > {
+    ) -> Result<(TempDir, LogStore, MachineAdapter<ToyMachine>), StorageError<RaftTypes>> {
         let folder = tempfile::tempdir().unwrap();
         let log = LogStore::open(
             &folder.path().join("log"),
@@ -70,20 +61,20 @@ impl StoreBuilder<AdaptiveTypes, Adaptive<LogStore>, Adaptive<MachineAdapter<Toy
             None,
             ToyMachine::default(),
         );
-        Ok((folder, Adaptive(log.unwrap()), Adaptive(adapter.unwrap())))
+        Ok((folder, log.unwrap(), adapter.unwrap()))
     }
 }
 
-#[test]
-fn storage_passes_the_conformance_suite() {
-    Suite::test_all(FreshStoreBuilder).unwrap();
+#[tokio::test]
+async fn storage_passes_the_conformance_suite() {
+    Suite::test_all(FreshStoreBuilder).await.unwrap();
 }
 
 #[tokio::test]
 async fn snapshot_received_before_a_crash_is_installed_if_the_log_was_purged() {
     let [leader, follower] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let mut adapter = MachineAdapter::open(leader.path(), None, ToyMachine::default()).unwrap();
-    adapter.apply((0..9).map(kills::entry)).await.unwrap();
+    adapter.apply_all((0..9).map(kills::entry)).unwrap();
     let mut writer = adapter.get_snapshot_builder().await;
     let built = writer.build_snapshot().await.unwrap();
     let last = built.meta.last_log_id;
@@ -91,11 +82,7 @@ async fn snapshot_received_before_a_crash_is_installed_if_the_log_was_purged() {
     let start = |purged| MachineAdapter::open(follower.path(), purged, ToyMachine::default());
     assert!(start(last).is_err(), "nothing has what was cut");
     for purged in [None, last] {
-        let received = start(None)
-            .unwrap()
-            .begin_receiving_snapshot()
-            .await
-            .unwrap();
+        let received = start(None).unwrap().temp_files().next();
         std::fs::copy(built.snapshot.path(), received.path()).unwrap();
         let (applied, _) = start(purged).unwrap().applied_state().await.unwrap();
         assert_eq!(applied, purged);
@@ -107,10 +94,10 @@ async fn snapshot_received_before_a_crash_is_installed_if_the_log_was_purged() {
 async fn machine_is_restored_from_a_complete_snapshot_only() {
     let folder = tempfile::tempdir().unwrap();
     let mut adapter = MachineAdapter::open(folder.path(), None, ToyMachine::default()).unwrap();
-    adapter.apply((0..9).map(kills::entry)).await.unwrap();
+    adapter.apply_all((0..9).map(kills::entry)).unwrap();
     let mut writer = adapter.get_snapshot_builder().await;
     // Entries applied after the freeze are not in the snapshot.
-    adapter.apply([kills::entry(9)]).await.unwrap();
+    adapter.apply_all([kills::entry(9)]).unwrap();
     let built = writer.build_snapshot().await.unwrap();
     assert_eq!(built.meta.last_log_id, Some(kills::entry(8).log_id));
 

@@ -100,8 +100,7 @@ impl RaftTiming {
         }
     }
 
-    /// The time for replicating to a follower: a round trip and the follower's flush. The library allows one heartbeat, and
-    /// requests end after nine tenths of that.
+    /// The time for replicating to a follower: a round trip and the follower's flush.
     #[must_use]
     pub fn append_timeout(&self) -> Duration {
         self.heartbeat * 9 / 10
@@ -116,12 +115,12 @@ impl RaftTiming {
             election_timeout_max: to_millis(self.election_max),
             install_snapshot_timeout: to_millis(self.snapshot),
             max_payload_entries: ITEMS_MAX,
-            // A member that lags by more than what is kept needs a snapshot, so both are the same number.
-            replication_lag_threshold: snapshots.keep_logs,
             max_in_snapshot_log_to_keep: snapshots.keep_logs,
             snapshot_policy: SnapshotPolicy::Never,
             purge_batch_size: PURGE_ITEMS.min(snapshots.keep_logs.max(1)),
             enable_elect: false,
+            // A restarted leader would run without a pre-vote, and could unseat its successor.
+            enable_leader_restore: Some(false),
             ..Config::default()
         }
     }

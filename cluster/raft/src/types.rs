@@ -4,14 +4,15 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use openraft::type_config::alias;
 use serde::de::{Error as _, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use ultrakv_wire::NodeId;
 
+use super::machine::MachineAdapter;
+use super::registry::Registry;
 use super::snapshot::SnapshotFile;
 
 /// Maximum size of a command batch. The store would put larger log entries in separate files instead of its segments.
@@ -72,41 +73,10 @@ fn as_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Erro
     deserializer.deserialize_bytes(Raw)
 }
 
-/// Records whether a batch was appended to this member's log. It is local to the proposing process and never serialized.
-///
-/// openraft returns "forward to the leader" both for a batch that it never accepted and for one that it accepted and lost. The
-/// first may be proposed again; the second may still be committed by another leader. This flag distinguishes them.
-#[derive(Clone, Debug, Default)]
-pub struct AppendTrace(Option<Arc<AtomicBool>>);
-
-impl PartialEq for AppendTrace {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for AppendTrace {}
-
-impl AppendTrace {
-    /// Whether the batch was appended to the log.
-    #[must_use]
-    pub fn is_logged(&self) -> bool {
-        let logged = self.0.as_ref();
-        logged.is_some_and(|logged| logged.load(Ordering::SeqCst))
-    }
-
-    pub(super) fn logged(&self) {
-        if let Some(logged) = &self.0 {
-            logged.store(true, Ordering::SeqCst);
-        }
-    }
-}
-
 /// A batch of commands that are committed together, at most [`BATCH_BYTES_MAX`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
     bytes: Bytes,
-    trace: AppendTrace,
 }
 
 /// A batch that is too large to be one log item.
@@ -132,10 +102,7 @@ impl Batch {
     /// When there are more than [`BATCH_BYTES_MAX`].
     pub fn new(bytes: Bytes) -> Result<Self, BatchTooLarge> {
         match bytes.len() {
-            len if len <= BATCH_BYTES_MAX => Ok(Self {
-                bytes,
-                trace: AppendTrace::default(),
-            }),
+            len if len <= BATCH_BYTES_MAX => Ok(Self { bytes }),
             bytes => Err(BatchTooLarge { bytes }),
         }
     }
@@ -145,23 +112,11 @@ impl Batch {
     pub const fn bytes(&self) -> &Bytes {
         &self.bytes
     }
+}
 
-    /// Returns the batch with a flag that records whether this process logs it.
-    #[must_use]
-    pub fn traced(self) -> (Self, AppendTrace) {
-        let trace = AppendTrace(Some(Arc::new(AtomicBool::new(false))));
-        let bytes = self.bytes;
-        (
-            Self {
-                bytes,
-                trace: trace.clone(),
-            },
-            trace,
-        )
-    }
-
-    pub(super) const fn trace(&self) -> &AppendTrace {
-        &self.trace
+impl fmt::Display for Batch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a batch of {} bytes", self.bytes.len())
     }
 }
 
@@ -200,20 +155,21 @@ openraft::declare_raft_types!(
         R = Outcome,
         NodeId = RaftId,
         Node = Addresses,
-        SnapshotData = SnapshotFile,
 );
 
+/// A running Raft instance.
+pub(crate) type Raft = openraft::Raft<RaftTypes, MachineAdapter<Registry>>;
 /// A Raft log entry.
-pub type Entry = openraft::Entry<RaftTypes>;
+pub type Entry = alias::EntryOf<RaftTypes>;
 /// The id of a log entry.
-pub(crate) type LogId = openraft::LogId<RaftId>;
+pub(crate) type LogId = alias::LogIdOf<RaftTypes>;
 /// A member's vote in a Raft election.
-pub type Vote = openraft::Vote<RaftId>;
+pub type Vote = alias::VoteOf<RaftTypes>;
+/// A snapshot's file and its metadata.
+pub(crate) type Snapshot = alias::SnapshotOf<RaftTypes, SnapshotFile>;
 /// The metadata of a Raft snapshot: the part of the log that it covers.
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<RaftId, Addresses>;
+pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<RaftTypes>;
 /// The voters and learners.
 pub type Membership = openraft::Membership<RaftId, Addresses>;
 /// The membership, and the log entry that established it.
-pub(crate) type StoredMembership = openraft::StoredMembership<RaftId, Addresses>;
-/// A fatal storage error, which stops Raft.
-pub type StorageError = openraft::StorageError<RaftId>;
+pub(crate) type StoredMembership = alias::StoredMembershipOf<RaftTypes>;

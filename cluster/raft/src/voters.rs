@@ -51,8 +51,6 @@ pub(super) struct LeaderView {
     pub(super) blocks_only: BTreeSet<RaftId>,
     /// Whether fewer than [`VOTERS_KEPT`] voters may remain when members stop.
     pub(super) may_shrink: bool,
-    /// Whether the adding and removing of learners must wait.
-    pub(super) holds_learners: bool,
 }
 
 impl LeaderView {
@@ -102,14 +100,14 @@ pub(super) fn next(view: &LeaderView) -> Option<Step> {
     }
     let known: BTreeSet<RaftId> = view.known.iter().map(|member| member.id).collect();
     let joined = &view.wanted - &known;
-    if !joined.is_empty() && !view.holds_learners {
+    if !joined.is_empty() {
         return Some(Step::AddLearners(joined));
     }
     if let Some(voters) = better_voters(view, voters) {
         return Some(Step::SetVoters(voters));
     }
     let removable = &(&known - &view.wanted) - voters;
-    (!removable.is_empty() && !view.holds_learners).then_some(Step::Remove(removable))
+    (!removable.is_empty()).then_some(Step::Remove(removable))
 }
 
 /// Returns a better voter set, if there is one.

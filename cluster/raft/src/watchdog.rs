@@ -1,7 +1,8 @@
 //! The quorum watchdog: a pure state machine that silences a leader that has lost its majority, so that another can be elected.
 //!
-//! In openraft 0.9 (issue 2080), a follower that receives a leader's heartbeats refuses to vote, even if that leader receives no
-//! responses.
+//! A follower that receives a leader's heartbeats refuses to vote, even if that leader receives no responses. openraft's own
+//! `quorum_loss_probe_interval` knows nothing of the slack: on slow machines its silence ends before the followers stop waiting, and
+//! it silences a healthy leader after one short pause.
 //!
 //! A silenced leader tries again after a while, because if its majority was only temporarily away, no other node can lead either.
 
@@ -10,8 +11,6 @@
 pub(super) struct Observation {
     /// The Raft term, if this member is the leader.
     pub(super) term: Option<u64>,
-    /// Whether there are other voters.
-    pub(super) has_peers: bool,
     /// Time since a quorum last acknowledged this leader. `None` if none ever did.
     pub(super) acked_before_us: Option<u64>,
     /// What is added to each timeout, because members are slow.
@@ -51,7 +50,7 @@ impl Watchdog {
 
     /// Whether this member must be silent from now on.
     pub(super) fn step(&mut self, now_us: u64, observation: Observation) -> bool {
-        let Some(term) = observation.term.filter(|_| observation.has_peers) else {
+        let Some(term) = observation.term else {
             self.state = State::Normal;
             self.leadership = None;
             return false;
@@ -97,7 +96,6 @@ mod tests {
     const fn leader(acked_before_us: Option<u64>) -> Observation {
         Observation {
             term: Some(3),
-            has_peers: true,
             acked_before_us,
             slack_us: 0,
         }
@@ -138,17 +136,5 @@ mod tests {
             [0, 1_800, 1_801].map(|now_us| watchdog.step(now_us, slow)),
             [false, false, true]
         );
-    }
-
-    #[test]
-    fn the_only_voter_is_never_silent() {
-        let mut watchdog = Watchdog::new(400);
-        for now_us in [0, 1_000, 100_000] {
-            let alone = Observation {
-                has_peers: false,
-                ..leader(None)
-            };
-            assert!(!watchdog.step(now_us, alone));
-        }
     }
 }

@@ -48,7 +48,18 @@ pub(crate) fn check<T: DeserializeOwned>(
         };
         search.now = next;
     }
-    for (label, golden) in compare(name, &samples) {
+    compare(name, &samples);
+    check_decoding(name, encode);
+}
+
+/// Asserts that all golden bytes under `name` survive decoding. It serves alone for a type that refuses arbitrary samples.
+pub(crate) fn check_decoding<T: DeserializeOwned>(
+    name: &str,
+    encode: fn(&T) -> Result<Vec<u8>, rmp_serde::encode::Error>,
+) {
+    let lines = compare(name, &[]);
+    assert!(!lines.is_empty(), "{name} has no golden bytes");
+    for (label, golden) in lines {
         let decoded: T = rmp_serde::from_slice(&golden).expect(&label);
         assert_eq!(encode(&decoded).unwrap(), golden, "{label}");
     }

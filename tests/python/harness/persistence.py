@@ -26,6 +26,14 @@ def status(node):
     return json.loads(node.get("/status", "admin")[1])
 
 
+def admin(node, method, path, body=None):
+    """Calls the admin API. Returns the status and the parsed body."""
+    connection = http.client.HTTPConnection(node.admin, timeout=120)
+    connection.request(method, path, body and json.dumps(body), {"content-type": "application/json"})
+    response = connection.getresponse()
+    return response.status, json.loads(response.read())
+
+
 def report(node):
     """The statistics of the node's disk tier."""
     return status(node)["disk"]

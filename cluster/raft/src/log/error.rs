@@ -1,5 +1,7 @@
 //! Errors of the Raft log store.
 
+use std::io;
+
 use super::DiskError;
 
 /// Why the Raft log store could not be opened, read or written.
@@ -25,6 +27,12 @@ pub enum LogError {
     /// The writer thread has ended, after an error or a stop.
     #[error("the Raft log store is closed")]
     Closed,
+}
+
+impl From<LogError> for io::Error {
+    fn from(error: LogError) -> Self {
+        Self::other(error)
+    }
 }
 
 impl LogError {

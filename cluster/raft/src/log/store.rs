@@ -1,14 +1,16 @@
 //! The log store as openraft uses it: open, verify, append, vote, truncate and purge.
 
 use std::fmt::Debug;
+use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use openraft::storage::{LogFlushed, LogState, RaftLogReader, RaftLogStorage};
-use openraft::{EntryPayload, OptionalSend, StorageIOError};
+use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use openraft::{LogIdOptionExt as _, OptionalSend};
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use ultrakv_actors::{Clock, Entropy};
 
@@ -20,7 +22,7 @@ use super::layout::{
 use super::tail::Tail;
 use super::writer::Writer;
 use super::{Disk, DiskError, FlushStats, LogError, SledDisk};
-use crate::types::{Entry, LogId, RaftTypes, StorageError, Vote};
+use crate::types::{Entry, LogId, RaftTypes, Vote};
 
 /// The number of Raft log entries read or removed in one step.
 const STEP_ITEMS: usize = 1024;
@@ -42,6 +44,7 @@ pub(crate) struct LogStore {
     disk_id: u64,
     purged: Option<LogId>,
     last: Option<LogId>,
+    readers: watch::Sender<()>,
 }
 
 /// Reads log entries for Raft, concurrently with writes to the store.
@@ -51,6 +54,8 @@ pub struct LogReader {
     tail: Arc<Tail>,
     /// Index of the first unpurged entry. Earlier entries may remain on disk for a while.
     first: Arc<AtomicU64>,
+    /// Dropped after the disk; see [`LogStore::readers`].
+    _in_use: watch::Receiver<()>,
 }
 
 impl LogStore {
@@ -85,11 +90,12 @@ impl LogStore {
         Ok(Self {
             disk,
             tail: Arc::default(),
-            first: Arc::new(AtomicU64::new(index_after(purged))),
+            first: Arc::new(AtomicU64::new(purged.next_index())),
             writer,
             disk_id,
             purged,
             last,
+            readers: watch::Sender::new(()),
         })
     }
 
@@ -103,6 +109,11 @@ impl LogStore {
     #[must_use]
     pub(crate) const fn purged(&self) -> Option<LogId> {
         self.purged
+    }
+
+    /// Returns a channel that is closed while no reader keeps the disk open.
+    pub(crate) fn readers(&self) -> watch::Sender<()> {
+        self.readers.clone()
     }
 
     /// Returns the flush latency histogram.
@@ -171,7 +182,7 @@ fn identify(disk: &dyn Disk, entropy: &Entropy) -> Result<u64, LogError> {
             }
             let random_bytes = entropy.draw().map_err(|error| DiskError {
                 doing: "generate the store's id",
-                source: std::io::Error::other(error),
+                source: io::Error::other(error),
             })?;
             let disk_id = u64::from_le_bytes(random_bytes);
             let put = vec![
@@ -224,31 +235,18 @@ fn log_keys(from: u64, last: u64) -> Vec<Vec<u8>> {
     (from..=last).map(log_key).collect()
 }
 
-/// Returns the index that follows a purge point.
-fn index_after(purged: Option<LogId>) -> u64 {
-    purged.map_or(0, |purged| purged.index.saturating_add(1))
-}
-
-fn write_error(error: LogError) -> StorageError {
-    StorageIOError::write_logs(&error).into()
-}
-
-fn read_error(error: LogError) -> StorageError {
-    StorageIOError::read_logs(&error).into()
-}
-
 /// Runs disk work that may block on the blocking thread pool.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, LogError> + Send + 'static,
-) -> Result<T, LogError> {
-    spawn_blocking(work).await.map_err(|_| LogError::Closed)?
+) -> io::Result<T> {
+    Ok(spawn_blocking(work).await??)
 }
 
 impl RaftLogReader<RaftTypes> for LogReader {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> io::Result<Vec<Entry>> {
         let from = match range.start_bound() {
             Bound::Included(from) => *from,
             Bound::Excluded(before) => before.saturating_add(1),
@@ -274,14 +272,10 @@ impl RaftLogReader<RaftTypes> for LogReader {
                 .map(|(key, sealed)| unseal(key, sealed))
                 .collect()
         };
-        blocking(read).await.map_err(read_error)
+        blocking(read).await
     }
 
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<Entry>, StorageError> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let start = start.max(self.first.load(Ordering::SeqCst));
         if let Some(found) = self.tail.read(start, end, READ_BYTES_MAX) {
             return Ok(found);
@@ -304,53 +298,20 @@ impl RaftLogReader<RaftTypes> for LogReader {
             }
             Ok(entries)
         };
-        blocking(read).await.map_err(read_error)
+        blocking(read).await
     }
-}
 
-impl LogStore {
-    #[expect(
-        clippy::result_large_err,
-        reason = "openraft's traits return this error"
-    )]
-    pub(crate) async fn append_durably(
-        &mut self,
-        entries: impl IntoIterator<Item = Entry>,
-    ) -> Result<(), StorageError> {
-        let mut last = self.last;
-        let mut steps = Vec::new();
-        let mut appended = Vec::new();
-        for entry in entries {
-            let key = log_key(entry.log_id.index);
-            if let EntryPayload::Normal(batch) = &entry.payload {
-                batch.trace().logged();
-            }
-            last = Some(entry.log_id);
-            let sealed = seal(&key, &entry).map_err(write_error)?;
-            // One step per entry, so that a crash leaves a valid prefix of the log.
-            steps.push((vec![(key, sealed)], vec![]));
-            appended.push(entry);
-        }
-        self.write_durably(steps).await.map_err(write_error)?;
-        self.last = last;
-        self.tail.push(appended);
-        Ok(())
-    }
-}
-
-impl RaftLogReader<RaftTypes> for LogStore {
-    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
-        &mut self,
-        range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
-        self.get_log_reader().await.try_get_log_entries(range).await
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        let disk = Arc::clone(&self.disk);
+        let found = blocking(move || read(&*disk, KEY_VOTE)).await?;
+        Ok(found.flatten())
     }
 }
 
 impl RaftLogStorage<RaftTypes> for LogStore {
     type LogReader = LogReader;
 
-    async fn get_log_state(&mut self) -> Result<LogState<RaftTypes>, StorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<RaftTypes>> {
         Ok(LogState {
             last_purged_log_id: self.purged,
             last_log_id: self.last,
@@ -362,88 +323,84 @@ impl RaftLogStorage<RaftTypes> for LogStore {
             disk: Arc::clone(&self.disk),
             tail: Arc::clone(&self.tail),
             first: Arc::clone(&self.first),
+            _in_use: self.readers.subscribe(),
         }
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let saved = self.put(KEY_VOTE, &Some(vote)).await;
-        saved.map_err(|error| StorageIOError::write_vote(&error).into())
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        Ok(self.put(KEY_VOTE, &Some(vote)).await?)
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        let disk = Arc::clone(&self.disk);
-        let found = blocking(move || read::<Option<Vote>>(&*disk, KEY_VOTE))
-            .await
-            .map(Option::flatten);
-        found.map_err(|error| StorageIOError::read_vote(&error).into())
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         // Only a startup hint, so it gets no flush of its own. If it is lost, the leader sends it again.
-        let sealed = seal(KEY_COMMITTED, &committed).map_err(write_error)?;
+        let sealed = seal(KEY_COMMITTED, &committed)?;
         let put = vec![(KEY_COMMITTED.to_vec(), sealed)];
-        self.writer.hint((put, vec![])).map_err(write_error)
+        Ok(self.writer.hint((put, vec![]))?)
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         // Drain the writer first, or a hint that is still queued would be missed.
-        self.write_durably(vec![]).await.map_err(read_error)?;
+        self.write_durably(vec![]).await?;
         let disk = Arc::clone(&self.disk);
-        let found = blocking(move || read(&*disk, KEY_COMMITTED))
-            .await
-            .map_err(read_error)?;
+        let found = blocking(move || read(&*disk, KEY_COMMITTED)).await?;
         Ok(found.flatten())
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<RaftTypes>,
-    ) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<RaftTypes>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.append_durably(entries).await?;
-        callback.log_io_completed(Ok(()));
+        let entries = Vec::from_iter(entries);
+        let mut steps = Vec::new();
+        for entry in &entries {
+            let key = log_key(entry.log_id.index);
+            let sealed = seal(&key, entry)?;
+            // One step per entry, so that a crash leaves a valid prefix of the log.
+            steps.push((vec![(key, sealed)], vec![]));
+        }
+        self.write_durably(steps).await?;
+        self.last = entries.last().map(|entry| entry.log_id).or(self.last);
+        self.tail.push(entries);
+        callback.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
+    async fn truncate_after(&mut self, kept: Option<LogId>) -> io::Result<()> {
         self.tail.clear();
-        let keys = log_keys(log_id.index, self.last.map_or(0, |last| last.index));
+        let keys = log_keys(kept.next_index(), self.last.map_or(0, |last| last.index));
         // From the end, so that no crash leaves a hole.
         let steps = keys
             .rchunks(STEP_ITEMS)
             .map(|chunk| (vec![], chunk.to_vec()))
             .collect();
-        self.write_durably(steps).await.map_err(write_error)?;
+        self.write_durably(steps).await?;
         let disk = Arc::clone(&self.disk);
         let last = blocking(move || {
             let last = disk.last(LOGS_FROM, LOGS_TO)?;
             last.map(|(key, sealed)| unseal::<Entry>(&key, &sealed))
                 .transpose()
         });
-        let last = last.await.map_err(read_error)?;
+        let last = last.await?;
         // Purged entries may still be on disk.
         self.last = last.map(|entry| entry.log_id).max(self.purged);
         Ok(())
     }
 
-    async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         debug_assert!(self.purged <= Some(log_id), "the purge point only advances");
-        let from = index_after(self.purged);
+        let from = self.purged.next_index();
         let last = self.last.map_or(0, |last| last.index);
-        let sealed = seal(KEY_PURGED, &log_id).map_err(write_error)?;
+        let sealed = seal(KEY_PURGED, &log_id)?;
         // Persist the purge point first. Entries that a crash leaves below it are removed at the next start.
         let step = (vec![(KEY_PURGED.to_vec(), sealed)], vec![]);
-        self.write_durably(vec![step]).await.map_err(write_error)?;
+        self.write_durably(vec![step]).await?;
         self.first
             .store(log_id.index.saturating_add(1), Ordering::SeqCst);
         self.tail.purge(log_id);
         // A snapshot may cover entries beyond the end of this log.
         let leftovers = log_keys(from, log_id.index.min(last));
-        self.writer.remove_later(leftovers).map_err(write_error)?;
+        self.writer.remove_later(leftovers)?;
         self.purged = Some(log_id);
         self.last = self.last.max(Some(log_id));
         Ok(())

@@ -114,10 +114,7 @@ mod tests {
     fn entry(index: u64, bytes: usize) -> Entry {
         let batch = Batch::new(Bytes::from(vec![7; bytes])).unwrap();
         Entry {
-            log_id: LogId {
-                index,
-                ..LogId::default()
-            },
+            log_id: openraft::testing::log_id::<crate::types::RaftTypes>(1, 1.into(), index),
             payload: EntryPayload::Normal(batch),
         }
     }

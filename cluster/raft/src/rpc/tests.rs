@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use openraft::CommittedLeaderId;
+use openraft::testing::log_id;
 use proptest::prelude::*;
 
 use super::*;
-use crate::types::Addresses;
+use crate::types::{Addresses, SnapshotMeta};
 
 fn entry(index: u64, kind: u8, len: usize) -> Entry {
     let id = RaftId::from(3);
@@ -15,7 +15,7 @@ fn entry(index: u64, kind: u8, len: usize) -> Entry {
         1 => {
             let voters = BTreeSet::from([id, RaftId::from(index)]);
             let nodes = BTreeMap::from_iter(voters.iter().map(|id| (*id, Addresses::default())));
-            EntryPayload::Membership(Membership::new(vec![voters], nodes))
+            EntryPayload::Membership(Membership::new(vec![voters], nodes).unwrap())
         }
         _ => {
             let byte = u8::try_from(index % 251).unwrap();
@@ -23,7 +23,7 @@ fn entry(index: u64, kind: u8, len: usize) -> Entry {
         }
     };
     Entry {
-        log_id: LogId::new(CommittedLeaderId::new(2, id), index),
+        log_id: log_id::<RaftTypes>(2, id, index),
         payload,
     }
 }
@@ -53,7 +53,7 @@ proptest! {
             prop_assert!(left.is_empty() || !entries.is_empty());
             left.drain(..entries.len());
             let last = entries.last().map(|entry| entry.log_id);
-            prop_assert_eq!(packed.cut_at, last.filter(|_| !left.is_empty()));
+            prop_assert_eq!(packed.last, last);
             received.extend(entries);
             if left.is_empty() {
                 break;
@@ -94,20 +94,17 @@ proptest! {
 #[test]
 fn messages_keep_their_golden_bytes() {
     crate::golden::check::<AppendHead>("raft.append", rmp_serde::to_vec_named);
-    crate::golden::check::<openraft::raft::AppendEntriesResponse<RaftId>>(
-        "raft.append.response",
-        rmp_serde::to_vec_named,
-    );
-    crate::golden::check::<Membership>("raft.append.members", rmp_serde::to_vec_named);
+    crate::golden::check::<AppendResponse>("raft.append.response", rmp_serde::to_vec_named);
+    crate::golden::check_decoding::<Membership>("raft.append.members", rmp_serde::to_vec_named);
     crate::golden::check::<VoteHead>("raft.vote", rmp_serde::to_vec_named);
-    crate::golden::check::<openraft::raft::VoteResponse<RaftId>>(
+    crate::golden::check::<openraft::raft::VoteResponse<RaftTypes>>(
         "raft.vote.response",
         rmp_serde::to_vec_named,
     );
-    crate::golden::check::<SnapshotHead>("raft.snapshot", rmp_serde::to_vec_named);
+    crate::golden::check_decoding::<SnapshotHead>("raft.snapshot", rmp_serde::to_vec_named);
     crate::golden::check::<PieceHead>("raft.snapshot.piece", rmp_serde::to_vec_named);
     crate::golden::check::<Vote>("raft.snapshot.response", rmp_serde::to_vec_named);
-    crate::golden::check::<SnapshotMeta>("raft.snapshot.meta", rmp_serde::to_vec);
+    crate::golden::check_decoding::<Header>("raft.snapshot.meta", rmp_serde::to_vec);
     let folder = tempfile::tempdir().unwrap();
     let file = crate::snapshot::SnapshotFile::current(folder.path());
     let chunks = ["one", "two"].map(Bytes::from).into_iter();

@@ -114,7 +114,9 @@ impl RequestQueue {
                     // This node is not the leader, so drop the requests.
                     drop(self.take());
                     former_leader = consensus.leader().or(former_leader);
-                    consensus.leadership_changed().await;
+                    consensus
+                        .leadership_changed(consensus.timing().heartbeat)
+                        .await;
                 }
             }
         }
@@ -130,7 +132,6 @@ enum Proposed {
 /// One period of leadership of this node.
 struct Leadership {
     consensus: Consensus,
-    election_max_us: u64,
     grantor: Grantor,
     /// Incarnations that purges need not wait for, and whose proposal is in flight.
     excused: BTreeSet<Incarnation>,
@@ -155,7 +156,6 @@ impl Leadership {
             proposals: FuturesUnordered::new(),
             uncertain: Vec::new(),
             steady_us: None,
-            election_max_us,
             consensus,
         }
     }
@@ -256,9 +256,7 @@ impl Leadership {
         };
         // A round serves only the requests that arrived before its confirmation began.
         let mut pending = queue.take();
-        consensus
-            .refuse_votes_until(began_us.saturating_add(self.election_max_us))
-            .await;
+        consensus.withhold_votes().await;
         let timeout = consensus.round_timeout();
         let confirming = tokio::time::timeout(timeout, consensus.confirm_leadership());
         let Ok(Ok(read_index)) = confirming.await else {

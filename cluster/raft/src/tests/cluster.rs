@@ -5,14 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use ultrakv_cluster_protocol::metadata::{Command, DirectoryBatch, Done, Outcome, Refusal};
-use ultrakv_cluster_transport::peer::PeerMessage;
-use ultrakv_wire::frame::Kind;
 
 use super::fixture::{TEST_TIMEOUT, TIMING, TestCluster, id, leader_of, service, until};
 use crate::log::{Disk, DiskError, MemoryDisk, Pair};
-use crate::rpc::VoteHead;
 use crate::types::{RaftId, Vote};
 use crate::{ControlError, RaftRole, SnapshotRules, Storage};
 
@@ -101,6 +97,7 @@ async fn every_node_changes_and_reads_the_same_state() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batched_commands_of_any_node_wait_for_the_interval_between_entries() {
     let mut cluster = TestCluster::new();
+    cluster.version = 1;
     let nodes = cluster.cluster(2).await;
     for from in 1..7 {
         let raise = Command::VersionRaise { from, to: from + 1 };
@@ -126,6 +123,7 @@ async fn batched_commands_of_any_node_wait_for_the_interval_between_entries() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_newer_than_the_clusters_version_is_refused_and_never_logged() {
     let mut cluster = TestCluster::new();
+    cluster.version = 1;
     let nodes = cluster.cluster(2).await;
     cluster.write(&nodes[0], "a").await.unwrap();
     let set_strategy = Command::StrategySet {
@@ -182,19 +180,12 @@ async fn a_node_that_lost_its_disk_and_founded_a_second_cluster_learns_of_the_fi
         node: id(2),
         disk: 1,
     };
-    let head = |to| VoteHead {
-        to,
-        request: openraft::raft::VoteRequest {
-            vote: Vote::new(7, leader),
-            last_log_id: None,
-        },
-    };
     let elsewhere = RaftId {
         node: id(3),
         disk: 1,
     };
     for (to, foreign_peer) in [(elsewhere, None), (former, Some(id(2)))] {
-        let request = PeerMessage::new(Kind::RaftVote, &head(to), Bytes::new()).unwrap();
+        let request = one.vote_request(to, Vote::new(7, leader), false);
         let refused = one.consensus.serve(id(2), request).await.unwrap_err();
         assert_eq!(refused.code, "raft_other_member");
         assert_eq!(one.consensus.foreign_node(), foreign_peer);
@@ -267,58 +258,6 @@ async fn no_acknowledged_command_is_lost_with_its_leader() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restarted_voter_withholds_its_vote_for_the_longest_timeout() {
-    let mut cluster = TestCluster::new();
-    let folder = cluster.path("sled");
-    cluster.store(3, Storage::Folder(folder));
-    let nodes = cluster.cluster(3).await;
-    let [one, two, three] = <[_; 3]>::try_from(nodes).ok().unwrap();
-    cluster.write(&two, "before").await.unwrap();
-    until("it knows of the commit", || three.has_service("before")).await;
-    let (me, term) = (three.consensus.id(), three.consensus.status().term);
-    cluster.stop(three).await;
-    // The node is isolated from its start.
-    cluster.net.cut_off(3, [1, 2]);
-    let began = cluster.clock.stopwatch();
-    let three = cluster.start(3).await;
-    assert_eq!(three.consensus.id(), me, "its disk is the same");
-    until("it has applied its log again", || {
-        three.has_service("before")
-    })
-    .await;
-    until("it knows its term again", || {
-        three.consensus.status().term == term
-    })
-    .await;
-    let head = VoteHead {
-        to: me,
-        request: openraft::raft::VoteRequest {
-            vote: Vote::new(term + 7, two.consensus.id()),
-            last_log_id: three.consensus.inner.raft.data_metrics().borrow().last_log,
-        },
-    };
-    let request = PeerMessage::new(Kind::RaftVote, &head, Bytes::new()).unwrap();
-    let refused = three
-        .consensus
-        .serve(id(2), request.clone())
-        .await
-        .unwrap_err();
-    assert_eq!(refused.code, "raft_vote_bound");
-    assert_eq!(three.consensus.status().term, term);
-    until("it stands", || three.consensus.status().term > term).await;
-    assert!(began.elapsed() >= TIMING.election_max);
-    let voted = three.consensus.serve(id(2), request).await.unwrap();
-    let voted: openraft::raft::VoteResponse<RaftId> = voted.header().unwrap();
-    assert!(voted.vote_granted, "{voted}");
-    cluster.net.heal();
-    leader_of(&[&one, &two, &three]).await;
-    cluster.write(&three, "after").await.unwrap();
-    for node in [one, two, three] {
-        cluster.stop(node).await;
-    }
-}
-
 /// A disk that never keeps the commit point, which is only a hint.
 struct NoCommitPointDisk(MemoryDisk);
 
@@ -345,30 +284,25 @@ impl Disk for NoCommitPointDisk {
     }
 }
 
-/// A leader that restarts immediately stays leader in its term, and openraft then reports that it has applied enough for a read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_leader_serves_no_stale_read() {
+    tokio::join!(restart_and_read(1), restart_and_read(3));
+}
+
+async fn restart_and_read(members: u64) {
     let mut cluster = TestCluster::new();
     let snapshots = cluster.path("hintless");
     let disk = Arc::new(NoCommitPointDisk(MemoryDisk::new()));
     cluster.store(1, Storage::Parts(disk, snapshots));
-    let mut nodes = cluster.cluster(3).await;
-    let mut one = nodes.remove(0);
-    // On a busy machine the other nodes may elect a new leader meanwhile, so retry.
-    for round in 0..10 {
-        cluster.write(&one, &format!("s{round}")).await.unwrap();
-        let status = one.consensus.status();
-        let (term, applied) = (status.term, status.applied_index);
-        cluster.stop(one).await;
-        one = cluster.start(1).await;
-        let point = one.consensus.read_point(cluster.deadline()).await.unwrap();
-        assert!(point > applied, "{point}, and {applied} was applied before");
-        assert!(one.has_service(&format!("s{round}")), "it was acknowledged");
-        if one.consensus.status().term == term && one.consensus.leading().is_some() {
-            break;
-        }
-        assert!(round < 9, "it never led on");
-    }
+    let mut nodes = cluster.cluster(members).await;
+    let one = nodes.remove(0);
+    cluster.write(&one, "acknowledged").await.unwrap();
+    let applied = one.consensus.applied_index();
+    cluster.stop(one).await;
+    let one = cluster.start(1).await;
+    let point = one.consensus.read_point(cluster.deadline()).await.unwrap();
+    assert!(point > applied, "{point}, and {applied} was applied before");
+    assert!(one.has_service("acknowledged"));
     for node in nodes.into_iter().chain([one]) {
         cluster.stop(node).await;
     }

@@ -91,6 +91,10 @@ async fn last(store: &mut LogStore) -> Option<u64> {
         .map(|last| last.index)
 }
 
+async fn vote_of(store: &mut LogStore) -> Option<Vote> {
+    store.get_log_reader().await.read_vote().await.unwrap()
+}
+
 #[tokio::test]
 async fn acknowledged_writes_survive_a_power_cut() {
     let disk = Arc::new(VolatileDisk::default());
@@ -99,11 +103,11 @@ async fn acknowledged_writes_survive_a_power_cut() {
     store.save_vote(&vote).await.unwrap();
     store.blocking_append((0..9).map(entry)).await.unwrap();
     store.purge(entry(2).log_id).await.unwrap();
-    store.truncate(entry(7).log_id).await.unwrap();
+    store.truncate_after(Some(entry(6).log_id)).await.unwrap();
 
     let mut again = open(&disk.after_cut()).unwrap();
     assert_eq!(again.disk_id(), store.disk_id());
-    assert_eq!(again.read_vote().await.unwrap(), Some(vote));
+    assert_eq!(vote_of(&mut again).await, Some(vote));
     assert_eq!(last(&mut again).await, Some(6));
     let purged = again.get_log_state().await.unwrap().last_purged_log_id;
     assert_eq!(purged, Some(entry(2).log_id));
@@ -122,7 +126,7 @@ async fn a_disk_that_refuses_once_is_never_written_again() {
 
     let mut again = open(&disk.after_cut()).unwrap();
     assert_eq!(last(&mut again).await, Some(0));
-    assert_eq!(again.read_vote().await.unwrap(), None);
+    assert_eq!(vote_of(&mut again).await, None);
 }
 
 #[tokio::test]
@@ -212,14 +216,22 @@ async fn purged_entries_on_disk_block_nothing_and_are_not_read() {
     let state = again.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, Some(entry(89).log_id));
     assert_eq!(state.last_log_id, Some(entry(99).log_id));
-    assert_eq!(again.try_get_log_entries(0..100).await.unwrap().len(), 10);
+    let mut reader_again = again.get_log_reader().await;
+    assert_eq!(
+        reader_again
+            .try_get_log_entries(0..100)
+            .await
+            .unwrap()
+            .len(),
+        10
+    );
     // A log truncated to the purge point ends there, even if purged entries remain on disk.
     drop(release);
-    store.truncate(entry(90).log_id).await.unwrap();
+    store.truncate_after(Some(entry(89).log_id)).await.unwrap();
     let state = store.get_log_state().await.unwrap();
     assert_eq!(state.last_log_id, Some(entry(89).log_id));
     store.blocking_append((90..92).map(entry)).await.unwrap();
-    assert_eq!(store.try_get_log_entries(0..99).await.unwrap().len(), 2);
+    assert_eq!(reader.try_get_log_entries(0..99).await.unwrap().len(), 2);
     drop((reader, store));
     let logs = disk.items.range(b"l", b"m", usize::MAX).unwrap();
     assert!(logs.len() < 92, "{} items", logs.len());

@@ -5,8 +5,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -21,7 +23,9 @@ use ultrakv_wire::{Incarnation, NodeId};
 
 use crate::handle::Inner;
 use crate::log::MemoryDisk;
+use crate::rpc::{Candidacy, VoteHead};
 use crate::tenure::{TenurePlan, Tenures};
+use crate::types::{RaftId, Vote};
 use crate::{
     Consensus, ConsensusPlan, ControlError, RaftTiming, SnapshotRules, Storage, VoterRules,
 };
@@ -69,6 +73,18 @@ impl Node {
     pub(crate) fn has_service(&self, service: &str) -> bool {
         self.consensus.view().services().find(service).is_some()
     }
+
+    /// A request for the vote of the member `to`, from a candidate whose log is as long as this node's.
+    pub(crate) fn vote_request(&self, to: RaftId, vote: Vote, is_pre_vote: bool) -> PeerMessage {
+        let metrics = self.consensus.inner.raft.data_metrics();
+        let last_log_id = metrics.borrow_watched().last_log;
+        let head = VoteHead {
+            to,
+            request: Candidacy { vote, last_log_id },
+            is_pre_vote,
+        };
+        PeerMessage::new(Kind::RaftVote, &head, Bytes::new()).unwrap()
+    }
 }
 
 /// The simulated network: the running nodes and the cut links.
@@ -76,8 +92,8 @@ impl Node {
 pub(crate) struct Net {
     nodes: Mutex<BTreeMap<NodeId, Arc<Node>>>,
     cut: Mutex<BTreeSet<(NodeId, NodeId)>>,
-    /// The kinds of all messages that the simulated network delivered.
-    seen: Mutex<Vec<Kind>>,
+    /// The recipients and kinds of all messages that the simulated network delivered.
+    seen: Mutex<Vec<(NodeId, Kind)>>,
 }
 
 impl Net {
@@ -106,9 +122,9 @@ impl Net {
         self.cut.lock().clear();
     }
 
-    pub(crate) fn seen(&self, kind: Kind) -> usize {
+    pub(crate) fn seen(&self, to: NodeId, kind: Kind) -> usize {
         let seen = self.seen.lock();
-        seen.iter().filter(|seen| **seen == kind).count()
+        seen.iter().filter(|seen| **seen == (to, kind)).count()
     }
 }
 
@@ -145,7 +161,7 @@ impl Caller for Port {
                     reason: "it does not run".to_owned(),
                 });
             };
-            net.seen.lock().push(request.kind);
+            net.seen.lock().push((peer, request.kind));
             // The peer keeps handling the request after the caller stops waiting.
             let response = tokio::spawn(async move { serve(&node, me, request).await }).await;
             if !net.carries(peer, me) {
@@ -184,7 +200,7 @@ impl Caller for Port {
             };
             let node = net.node(peer).filter(|_| net.carries(me, peer));
             let node = node.ok_or_else(unreachable)?;
-            net.seen.lock().push(first.kind);
+            net.seen.lock().push((peer, first.kind));
             let (ours, theirs) = pipe(&net, me, peer);
             tokio::spawn(async move {
                 node.consensus.serve_stream(me, first, theirs).await;
@@ -234,7 +250,7 @@ impl MessageStream for Pipe {
             if !self.net.carries(self.from, self.to) {
                 return Err(lost("cut"));
             }
-            self.net.seen.lock().push(message.kind);
+            self.net.seen.lock().push((self.to, message.kind));
             let sent = self.out.send(message).await;
             sent.map_err(|_| lost("ended"))
         }
@@ -252,6 +268,8 @@ pub(crate) struct TestCluster {
     pub(crate) clock: Clock,
     pub(crate) snapshots: SnapshotRules,
     pub(crate) voters: VoterRules,
+    /// The version at which a cluster is founded.
+    pub(crate) version: u16,
     folder: TempDir,
     disks: BTreeMap<u64, Storage>,
     boots: u128,
@@ -267,6 +285,7 @@ impl TestCluster {
                 every: Duration::from_millis(100),
                 ..VoterRules::default()
             },
+            version: COMMANDS_VERSION,
             folder: tempfile::tempdir().unwrap(),
             disks: BTreeMap::new(),
             boots: 100,
@@ -379,7 +398,7 @@ impl TestCluster {
     pub(crate) async fn found_as(&self, node: &Node, cluster: ClusterId) {
         let found = Found {
             cluster,
-            version: 1,
+            version: self.version,
             directory_bytes_max: 64 << 20,
             at_unix_ms: 1,
         };

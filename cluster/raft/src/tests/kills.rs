@@ -9,18 +9,19 @@ use std::process::{Command, Stdio};
 
 use bytes::Bytes;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use openraft::{CommittedLeaderId, EntryPayload};
+use openraft::testing::log_id;
+use openraft::{EntryPayload, RaftLogReader};
 use ultrakv_actors::{Clock, Entropy};
 
 use crate::log::LogStore;
-use crate::types::{Batch, Entry, LogId, Vote};
+use crate::types::{Batch, Entry, RaftTypes, Vote};
 
 const FOLDER: &str = "ULTRAKV_TEST_RAFT_CHILD";
 const KILLS: u64 = 20;
 
 pub(super) fn entry(index: u64) -> Entry {
     Entry {
-        log_id: LogId::new(CommittedLeaderId::new(1, 1.into()), index),
+        log_id: log_id::<RaftTypes>(1, 1.into(), index),
         payload: EntryPayload::Normal(Batch::new(Bytes::from(vec![7; 200])).unwrap()),
     }
 }
@@ -90,7 +91,13 @@ async fn twenty_kills_lose_nothing_that_was_acknowledged() {
             last.index + 1 >= durable,
             "{last} but {durable} were acknowledged"
         );
-        let vote = store.read_vote().await.unwrap().unwrap();
+        let vote = store
+            .get_log_reader()
+            .await
+            .read_vote()
+            .await
+            .unwrap()
+            .unwrap();
         assert!(
             vote.leader_id().term >= durable,
             "{vote} but {durable} was acknowledged"

@@ -4,18 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::CommittedLeaderId;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::testing::log_id;
 use ultrakv_cluster_protocol::metadata::{
     ClusterId, Command, DirectoryBatch, MemberState, Outcome, Refusal, State,
 };
 use ultrakv_cluster_transport::peer::{PeerMessage, Refused};
 use ultrakv_wire::frame::Kind;
 
-use super::fixture::{TEST_TIMEOUT, TestCluster, id, leader_of, pipe, until};
+use super::fixture::{TEST_TIMEOUT, TIMING, TestCluster, id, leader_of, pipe, until};
 use crate::SnapshotRules;
 use crate::rpc::{PieceHead, SnapshotHead, pack};
 use crate::snapshot::SnapshotFile;
-use crate::types::{LogId, RaftId, SnapshotMeta, Vote};
+use crate::types::{RaftId, RaftTypes, SnapshotMeta, Vote};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_lags_gets_a_snapshot_over_one_stream() {
@@ -44,7 +45,7 @@ async fn a_member_that_lags_gets_a_snapshot_over_one_stream() {
     };
     let filled = tokio::time::timeout(TEST_TIMEOUT, filling).await;
     assert!(filled.is_ok(), "the log is never cut");
-    assert_eq!(cluster.net.seen(Kind::RaftSnapshot), 0);
+    assert_eq!(cluster.net.seen(id(3), Kind::RaftSnapshot), 0);
     cluster.net.heal();
     nodes[2]
         .consensus
@@ -52,7 +53,7 @@ async fn a_member_that_lags_gets_a_snapshot_over_one_stream() {
         .await
         .unwrap();
     assert!(
-        cluster.net.seen(Kind::RaftSnapshot) >= 2,
+        cluster.net.seen(id(3), Kind::RaftSnapshot) >= 2,
         "a head and a piece at least"
     );
     // The status reports a snapshot shortly after it is installed.
@@ -112,7 +113,7 @@ async fn a_node_that_lost_its_disk_is_a_new_learner_and_votes_again_later() {
     .await;
     // The node refuses messages for its former member id.
     let rpc = openraft::raft::AppendEntriesRequest {
-        vote: one.consensus.inner.raft.metrics().borrow().vote,
+        vote: one.consensus.inner.raft.metrics().borrow_watched().vote,
         prev_log_id: None,
         entries: vec![],
         leader_commit: None,
@@ -197,30 +198,72 @@ async fn dead_voter_is_replaced_by_a_learner_and_removed_after_leaving() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn confirmations_of_leadership_add_no_heartbeats_to_a_learner() {
+    let mut cluster = TestCluster::new();
+    let nodes = cluster.cluster(4).await;
+    let learner = nodes[0].consensus.status().learners[0].node;
+    let watch = cluster.clock.stopwatch();
+    let first_index = nodes[0].consensus.status().last_index;
+    let before = cluster.net.seen(learner, Kind::RaftAppend);
+    for _ in 0..200 {
+        let confirmed = nodes[0].consensus.read_point(cluster.deadline());
+        confirmed.await.unwrap();
+    }
+    let sent = cluster.net.seen(learner, Kind::RaftAppend) - before;
+    let intervals = watch.elapsed().as_millis() / TIMING.heartbeat.as_millis();
+    // A log entry takes two messages, and some were under way at the start.
+    let entries = nodes[0].consensus.status().last_index - first_index;
+    let sent_max = intervals + 2 * u128::from(entries) + 20;
+    assert!(u128::try_from(sent).unwrap() <= sent_max, "{sent} messages");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_that_leaves_is_replaced() {
+    let mut cluster = TestCluster::new();
+    let nodes = cluster.cluster(4).await;
+    let leader = nodes[0].incarnation;
+    let drain = Command::member_state(leader, MemberState::Up, MemberState::Draining);
+    let commands = vec![drain, Command::member_leave(leader)];
+    let left = nodes[1].consensus.propose(commands, cluster.deadline());
+    assert!(left.await.unwrap().iter().all(Outcome::is_applied));
+    until("another member leads", || {
+        let status = nodes[1].consensus.status();
+        !status.knows(id(1)) && status.leader.is_some_and(|leader| leader != id(1))
+    })
+    .await;
+    cluster.write(&nodes[1], "after").await.unwrap();
+}
+
+fn empty_snapshot(cluster: &TestCluster, meta: &SnapshotMeta) -> Vec<u8> {
+    let file = SnapshotFile::at(cluster.path("sent"));
+    let mut freeze = State::new().freeze().unwrap();
+    let chunks = std::iter::from_fn(|| freeze.next_chunk().map(Bytes::from));
+    file.write(meta, chunks).unwrap();
+    std::fs::read(file.path()).unwrap()
+}
+
 /// A stream that is cut, out of order, too long or damaged is refused, leaves no file, and stops nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn half_a_snapshot_is_never_installed() {
     let mut cluster = TestCluster::new();
     let one = cluster.start(1).await;
+    let started = cluster.clock.stopwatch();
     let leader = RaftId {
         node: id(2),
         disk: 5,
     };
     let vote = Vote::new_committed(4, leader);
     let meta = SnapshotMeta {
-        last_log_id: Some(LogId::new(CommittedLeaderId::new(4, leader), 9)),
+        last_log_id: Some(log_id::<RaftTypes>(4, leader, 9)),
         ..SnapshotMeta::default()
     };
-    let file = SnapshotFile::at(cluster.path("sent"));
-    let mut freeze = State::new().freeze().unwrap();
-    let chunks = std::iter::from_fn(|| freeze.next_chunk().map(Bytes::from));
-    file.write(&meta, chunks).unwrap();
-    let whole = std::fs::read(file.path()).unwrap();
+    let whole = empty_snapshot(&cluster, &meta);
     let send = async |pieces: Vec<(u64, Vec<u8>)>| {
         let head = SnapshotHead {
             to: one.consensus.id(),
             vote,
-            meta: meta.clone(),
+            meta: meta.clone().into(),
             file_bytes: u64::try_from(whole.len()).unwrap(),
         };
         let (mut ours, theirs) = pipe(&cluster.net, id(2), id(1));
@@ -260,7 +303,12 @@ async fn half_a_snapshot_is_never_installed() {
         (0, whole[..half].to_vec()),
         (u64::try_from(half).unwrap(), whole[half..].to_vec()),
     ]);
+    let is_free = || started.elapsed() > TIMING.election_max;
+    until("the promise of its start is over", is_free).await;
     assert_eq!(taken.await.as_deref(), Some("taken"));
+    let request = one.vote_request(one.consensus.id(), Vote::new(5, leader), false);
+    let refused = one.consensus.serve(id(2), request).await.unwrap_err();
+    assert_eq!(refused.code, "raft_vote_bound", "it has heard a leader");
     until("it is installed", || {
         one.consensus.status().snapshot_index == 9
     })

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use super::fixture::{TestCluster, id, leader_of, until};
+use ultrakv_cluster_protocol::metadata::PRE_VOTE_SINCE;
+
+use super::fixture::{TIMING, TestCluster, id, leader_of, until};
 use crate::ControlError;
 
-/// The old leader reaches node 2 but receives nothing; node 3 reaches only node 2. Without a watchdog, node 2 follows the old
-/// leader forever (openraft issue 2080).
+/// The old leader reaches node 2 but receives nothing; node 3 reaches only node 2. Unless the old leader falls silent, node 2
+/// follows it forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_that_receives_nothing_is_replaced() {
     let mut cluster = TestCluster::new();
@@ -107,4 +109,62 @@ async fn a_minority_changes_nothing_and_serves_nothing() {
     for node in nodes {
         cluster.stop(node).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn command_that_a_deposed_leader_logged_is_not_proposed_again() {
+    let mut cluster = TestCluster::new();
+    let nodes = cluster.cluster(3).await;
+    cluster.net.cut_off(1, [2, 3]);
+    let overwriting = async {
+        until("the others have elected one", || {
+            let leader = nodes[1].consensus.leader();
+            leader.is_some_and(|leader| leader != id(1))
+        })
+        .await;
+        cluster.net.heal();
+    };
+    let (lost, ()) = tokio::join!(cluster.write(&nodes[0], "lost"), overwriting);
+    assert_eq!(lost, Err(ControlError::Unknown));
+}
+
+/// Followers on a slow machine wait longer for their leader, so it must be silent for longer.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_that_receives_nothing_is_replaced_on_slow_machines() {
+    let mut cluster = TestCluster::new();
+    let nodes = cluster.cluster(3).await;
+    cluster.net.cut(2, 1);
+    cluster.net.cut(3, 1);
+    until("the others have elected one", || {
+        for node in &nodes {
+            let delays = node.consensus.delays();
+            delays.record(node.consensus.node(), TIMING.heartbeat * 2);
+        }
+        let leader = nodes[1].consensus.leader();
+        leader.is_some_and(|leader| leader != id(1))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn candidate_that_receives_nothing_holds_up_no_election() {
+    let (_, new_terms) = tokio::join!(
+        elect_beside_a_deaf_candidate(PRE_VOTE_SINCE - 1),
+        elect_beside_a_deaf_candidate(PRE_VOTE_SINCE)
+    );
+    assert_eq!(new_terms, 0, "it got no pre-vote");
+}
+
+/// Node 3 reaches the others and gets no response, so it can never win. Returns how many terms it has begun.
+async fn elect_beside_a_deaf_candidate(version: u16) -> u64 {
+    let mut cluster = TestCluster::new();
+    cluster.version = version;
+    let mut nodes = cluster.cluster(5).await;
+    for other in [1, 2, 4, 5] {
+        cluster.net.cut(other, 3);
+    }
+    let term = nodes[2].consensus.status().term;
+    cluster.stop(nodes.remove(0)).await;
+    cluster.write(&nodes[0], "elected").await.unwrap();
+    nodes[1].consensus.status().term - term
 }

@@ -120,14 +120,9 @@ fn joiners_become_learners_and_departed_members_are_removed() {
 }
 
 #[test]
-fn learners_change_in_batches_and_hold_up_no_change_of_voters() {
+fn learners_change_in_batches() {
     let mut view = leader_view(60, 5);
     view.wanted = ids((1..=10).chain(61..=128));
-    view.holds_learners = true;
-    assert_eq!(next(&view), None);
-    view.known[4].is_dead = true;
-    assert_eq!(settled(&mut view), ids([1, 2, 3, 4, 6]));
-    view.holds_learners = false;
     assert_eq!(next(&view), Some(Step::AddLearners(ids(61..=128))));
     view.known
         .extend(ids(61..=128).into_iter().map(healthy_member));
