@@ -93,6 +93,14 @@ def test_the_last_member_keeps_the_majority_and_all_entries(binary, stays):
         assert status(last)["quorum"]["voters"] == 1
 
 
+def test_a_node_that_has_not_joined_yet_is_unavailable(binary, tmp_path):
+    common.output(binary, "certs", "init", "--out", tmp_path / "ca", "--cluster", "show")
+    common.output(binary, "certs", "node", "--ca", tmp_path / "ca", "--out", tmp_path / "certs")
+    with testbed.start_node(binary, arguments=["--certs", tmp_path / "certs", "--data", tmp_path / "data"]) as node:
+        status, body = Api(node).entry("GET", "name")
+        assert (status, json.loads(body)["code"]) == (503, "cluster_starting")
+
+
 def test_a_member_of_a_new_ca_has_joined_only_once_both_are_trusted(binary, tmp_path):
     with testbed.start_cluster(binary, 2, overrides={1: BLOCKS_ONLY}) as cluster:
         first, second = cluster.nodes

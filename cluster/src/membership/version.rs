@@ -58,6 +58,7 @@ impl LocalNode {
     /// Whether this node is connected to the incarnation that a record describes. A member that was started again has another.
     fn is_running(&self, node: NodeId, record: &MemberRecord) -> bool {
         let transports = self.transports.as_ref();
-        transports.is_some_and(|it| it.quic.connected_boot(node) == Some(record.boot))
+        let connected = transports.and_then(|it| it.quic.connected(node));
+        connected.is_some_and(|(boot, _)| boot == record.boot)
     }
 }

@@ -19,6 +19,11 @@ use crate::network::addresses::Whereabouts;
 pub(crate) const HEADER: &[u8] = b"\xa8where-v1";
 const TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The members that are sought.
+type Request = Vec<NodeId>;
+/// Those that were found, with their addresses.
+type Response = Vec<(NodeId, String)>;
+
 /// Returns the addresses at which the other voters are connected to these members, as far as they respond.
 pub(crate) async fn ask_voters(local: &LocalNode, nodes: &[NodeId]) -> Whereabouts {
     let mut voters = Vec::from_iter(local.consensus.status().voters.iter().map(|it| it.node));
@@ -35,7 +40,7 @@ async fn ask(local: &LocalNode, voter: NodeId, nodes: &[NodeId]) -> Option<Where
     };
     let transports = local.transports.as_ref()?;
     let response = transports.call(voter, request, local.clock.deadline(TIMEOUT));
-    let found: Vec<(NodeId, String)> = rmp_serde::from_slice(&response.await.ok()?.payload).ok()?;
+    let found: Response = rmp_serde::from_slice(&response.await.ok()?.payload).ok()?;
     let parse = |(node, address): (NodeId, String)| Some((node, address.parse().ok()?));
     found.into_iter().map(parse).collect()
 }
@@ -43,8 +48,24 @@ async fn ask(local: &LocalNode, voter: NodeId, nodes: &[NodeId]) -> Option<Where
 /// Returns the payload of the response to a request's payload; `None` if that is malformed.
 pub(crate) fn respond(local: &LocalNode, request: &[u8]) -> Option<Bytes> {
     let quic = &local.transports.as_ref()?.quic;
-    let nodes: Vec<NodeId> = rmp_serde::from_slice(request).ok()?;
-    let locate = |node| Some((node, quic.connected_address(node)?.to_string()));
-    let found = Vec::from_iter(nodes.into_iter().filter_map(locate));
+    let nodes: Request = rmp_serde::from_slice(request).ok()?;
+    let locate = |node| {
+        quic.connected(node)
+            .map(|(_, address)| (node, address.to_string()))
+    };
+    let found = Response::from_iter(nodes.into_iter().filter_map(locate));
     rmp_serde::to_vec(&found).ok().map(Bytes::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::golden;
+
+    #[test]
+    fn messages_keep_their_golden_bytes() {
+        golden::check_bytes("whereabouts.header", HEADER);
+        golden::check::<Request>("whereabouts", rmp_serde::to_vec);
+        golden::check::<Response>("whereabouts.response", rmp_serde::to_vec);
+    }
 }

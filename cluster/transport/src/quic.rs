@@ -307,18 +307,11 @@ impl QuicTransport {
         peers.iter().map(|peer| peer.state(now)).collect()
     }
 
-    /// The incarnation of a peer to which this node has an outgoing connection.
+    /// The incarnation and the address of a peer to which this node has an outgoing connection.
     #[must_use]
-    pub fn connected_boot(&self, node: NodeId) -> Option<BootId> {
+    pub fn connected(&self, node: NodeId) -> Option<(BootId, SocketAddr)> {
         let peer = self.shared.peers.read().get(&node).map(Arc::clone)?;
-        peer.connected_boot()
-    }
-
-    /// The address of a peer to which this node has an outgoing connection.
-    #[must_use]
-    pub fn connected_address(&self, node: NodeId) -> Option<SocketAddr> {
-        let peer = self.shared.peers.read().get(&node).map(Arc::clone)?;
-        peer.connected_address()
+        peer.connected()
     }
 
     /// Whether a known peer seems unreachable, or has sent nothing for `silence_ms_max`. Very cheap, because it is called for every

@@ -128,16 +128,9 @@ impl Peer {
         }
     }
 
-    pub(super) fn connected_boot(&self) -> Option<BootId> {
+    pub(super) fn connected(&self) -> Option<(BootId, SocketAddr)> {
         match &self.slot.lock().link {
-            Link::Up(up) => Some(up.hello.boot),
-            _ => None,
-        }
-    }
-
-    pub(super) fn connected_address(&self) -> Option<SocketAddr> {
-        match &self.slot.lock().link {
-            Link::Up(up) => Some(canonical(up.connection.remote_address())),
+            Link::Up(up) => Some((up.hello.boot, canonical(up.connection.remote_address()))),
             _ => None,
         }
     }
