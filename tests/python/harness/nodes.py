@@ -37,11 +37,11 @@ class Cluster:
     `headers` open their admin doors, where the settings close them. Blocks travel as fast as loopback does, or `link_bytes` a second to
     each node and from it. `overrides` replaces sections of the settings, by node number. The nodes take the `zones` in turn. They
     start one after another, or `together` with each other as seeds. `founded` is called with the first while it is alone.
-    `advertise` gives the address at which the others reach a control port.
+    `advertise` gives the address at which the others reach a control port. `stored` are existing data folders, each named by its node's id.
     """
 
     def __init__(self, binary, count, settings, headers=None, link_bytes=None, overrides=None, zones=None, together=False, founded=None,
-                 advertise=None):
+                 advertise=None, stored=None):
         self.headers = headers
         self.folder = tempfile.TemporaryDirectory(prefix="ultrakv-show-")
         folder = pathlib.Path(self.folder.name)
@@ -52,7 +52,9 @@ class Cluster:
         seeds = ",".join(f"127.0.0.1:{control}" for control, _ in ports[: count if together else 1])
         for number, (control, bulk) in enumerate(ports):
             home = folder / f"node-{number}"
-            subprocess.run([*certs, "node", "--ca", folder / "ca", "--out", home], check=True, stdout=subprocess.DEVNULL)
+            data = stored[number] if stored else folder / f"data-{number}"
+            known = ["--id", data.name] if stored else []
+            subprocess.run([*certs, "node", "--ca", folder / "ca", "--out", home, *known], check=True, stdout=subprocess.DEVNULL)
             lanes = {"bind": f"127.0.0.1:{control}", "bulk_bind": f"127.0.0.1:{bulk}"}
             if link_bytes:
                 self.links.append(Link(f"127.0.0.1:{bulk}", rate=link_bytes))
@@ -64,7 +66,7 @@ class Cluster:
             own = (overrides or {}).get(number, {})
             config = {**settings, **own, "cluster": {**settings.get("cluster", {}), **own.get("cluster", {}), **lanes}}
             way = ["--found"] * (number == 0) + ["--join", seeds] * (together or number > 0)
-            starts.append((json.dumps(config), ["--certs", home, "--data", folder / f"data-{number}", *way]))
+            starts.append((json.dumps(config), ["--certs", home, "--data", data, *way]))
         if founded:
             self.nodes.append(common.Node(binary, *starts.pop(0)))
             try:
