@@ -84,7 +84,9 @@ pub fn run(setup: &Setup, on_round: &mut dyn FnMut(&Round)) -> Result<Report> {
     let mut options = Options::default()
         .set(&format!("resp.bind={{address}}:{}", resp::PORT))
         .set("cluster.block_copies=2")
-        .set("cluster.copy_on_second_hit=false");
+        .set("cluster.copy_on_second_hit=false")
+        // In network namespaces the listeners are off loopback.
+        .set("auth.allow_plain=true");
     options.settings.extend(setup.settings.iter().cloned());
     let spare = usize::from(scenario.faults().contains(&FaultKind::Churn));
     let mut testbed = Testbed::build(setup.nodes, spare, scenario.ground, options, setup.seed)?;
