@@ -1,4 +1,4 @@
-"""The data folders of a stopped cluster of three, as one release wrote them, and what a later release must find in them.
+"""The data folders of a stopped cluster, as one release wrote them, and what a later release must find in them.
 
 To keep those of a new release: `cd tests/python && python -m harness.stored_cluster BINARY stored_clusters/COMMIT.tar.xz`.
 An archive holds no certificate, since that would expire. Each folder is named by its node's id.
@@ -28,7 +28,7 @@ def block_of(name):
 
 def fill(node):
     assert admin(node, "PUT", "/v1/quotas/default", {"bytes_max": QUOTA_BYTES})[0] == 200
-    assert admin(node, "POST", "/v1/tokens", {"name": TOKEN_NAME, "scopes": ["admin"]})[0] == 201
+    assert admin(node, "POST", "/v1/tokens", {"name": TOKEN_NAME, "scopes": ["default:read"]})[0] == 201
     api = Api(node)
     for name in KEPT + DELETED:
         assert api.entry("PUT", name, name)[0] in (200, 201)
@@ -38,8 +38,8 @@ def fill(node):
         assert api.block("DELETE", name)[0] in (200, 204)
 
 
-def write(binary, path, has_disk_tier):
-    with testbed.start_cluster(binary, 3, settings(has_disk_tier)) as cluster:
+def write(binary, path, members, has_disk_tier):
+    with testbed.start_cluster(binary, members, settings(has_disk_tier)) as cluster:
         if has_disk_tier:
             for node in cluster.nodes:
                 persistence.loaded(node)
@@ -61,6 +61,7 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=pathlib.Path)
     parser.add_argument("archive", type=pathlib.Path)
+    parser.add_argument("--members", type=int, default=3)
     parser.add_argument("--no-disk-tier", action="store_true", help="for the first release, which stored only the metadata")
     arguments = parser.parse_args()
-    write(arguments.binary, arguments.archive, not arguments.no_disk_tier)
+    write(arguments.binary, arguments.archive, arguments.members, not arguments.no_disk_tier)
