@@ -6,6 +6,7 @@
 mod api;
 mod attempt;
 mod chunks;
+mod decoded;
 mod dispatch;
 mod engine;
 mod events;
@@ -52,6 +53,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 pub(crate) use self::api::Api;
 use self::attempt::Job;
 pub(crate) use self::chunks::events_of;
+use self::decoded::Decoded;
 use self::dispatch::{Dispatch, Pool, Stage, keep_best};
 pub(crate) use self::explain::Explanation;
 pub use self::fleet::ServerReport;
@@ -381,7 +383,11 @@ impl Servers {
             raw.api.path()
         };
         let seed = xxh3_64_with_seed(raw.model.as_bytes(), xxh3_64(space.as_bytes()));
-        let prompt = Prefixes::new(seed, parts.iter().map(|(_, part)| &**part));
+        let mut decoded = Decoded::default();
+        for (_, part) in parts {
+            decoded.push(part);
+        }
+        let prompt = Prefixes::new(seed, &decoded.text);
         let tokens = prompt.bytes / TOKEN_BYTES_MIN + u64::from(raw.tokens_max().unwrap_or(0));
         Job {
             servers: self,

@@ -1,20 +1,18 @@
 //! Prompts as digests of their prefixes, and an estimate of the prefixes that a K/V cache holds.
 //!
-//! There is no tokenizer: sizes are bytes of the request's JSON.
+//! There is no tokenizer: sizes are bytes of the [decoded](super::decoded) prompt.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
 use ultrakv_base::{DebugUnwrap as _, to_u64};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The minimum distance in bytes between two prefix digests of a prompt: about 64 tokens of English.
 const STEP_BYTES_MIN: u64 = 256;
 /// The distance to the next prefix digest is at least the prefix length divided by this, so that any prompt has few digests.
 const STEP_DIVISOR: u64 = 64;
-/// A run of this much Base64 is assumed to be image or audio data, and counts as one token.
-const MEDIA_BYTES: usize = 1_024;
 
 /// The byte offsets in a prompt at which prefix digests are taken, in ascending order.
 static ENDS: LazyLock<Vec<u64>> = LazyLock::new(|| {
@@ -31,18 +29,8 @@ pub(super) struct Prefixes {
 }
 
 impl Prefixes {
-    /// Computes the prefix digests of the prompt that consists of `parts`. Prompts with different seeds share no digest.
-    pub(super) fn new<'a>(seed: u64, parts: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/\\".contains(byte);
-        let parts: Vec<&[u8]> = parts.into_iter().collect();
-        let mut text = Vec::with_capacity(parts.iter().map(|part| part.len()).sum());
-        for chunk in parts.into_iter().flat_map(|part| part.chunks(MEDIA_BYTES)) {
-            if chunk.len() == MEDIA_BYTES && chunk.iter().all(is_base64) {
-                text.extend(xxh3_64(chunk).to_le_bytes().into_iter().take(4));
-            } else {
-                text.extend_from_slice(chunk);
-            }
-        }
+    /// Computes the prefix digests of a prompt. Prompts with different seeds share no digest.
+    pub(super) fn new(seed: u64, text: &[u8]) -> Self {
         let mut digests = Vec::new();
         let mut start = 0;
         for end in &*ENDS {
@@ -192,7 +180,7 @@ pub(super) mod tests {
     /// Builds a test prompt with one KiB of text for each number in `parts`; equal numbers give equal text.
     pub(in super::super) fn prompt(parts: impl IntoIterator<Item = u32>) -> Prefixes {
         let parts: Vec<_> = parts.into_iter().map(|it| format!("{it:<1024}")).collect();
-        Prefixes::new(0, parts.iter().map(String::as_bytes))
+        Prefixes::new(0, parts.concat().as_bytes())
     }
 
     #[test]
@@ -204,11 +192,8 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn seeds_and_images_distinguish_prompts_and_an_image_counts_few_bytes() {
-        let with = |seed, image: &str| Prefixes::new(seed, [image.repeat(1 << 18).as_bytes()]);
-        assert_eq!(with(0, "AAA/").bytes, 4_096);
-        assert_ne!(with(0, "AAA/").digests[0], with(0, "AAB/").digests[0]);
-        assert_ne!(with(0, "AAA/").digests[0], with(1, "AAA/").digests[0]);
+    fn seeds_distinguish_prompts() {
+        assert_ne!(Prefixes::new(0, b"a"), Prefixes::new(1, b"a"));
     }
 
     #[test]
