@@ -32,6 +32,7 @@ mod tests {
             (512, vec![("CACHE__ENTRY_BYTES_MAX", "300MiB")], 300),
             (2_048, vec![dedicated], 1_024),
             (1 << 20, vec![dedicated], 982_144),
+            (1 << 20, vec![dedicated, ("PRESET", "production")], 982_144),
             (
                 1 << 20,
                 vec![dedicated, ("CACHE__BYTES_MAX", "3GiB")],

@@ -1,39 +1,34 @@
 //! The five presets of the original system. A preset overrides the defaults, and the operator's settings override it.
 //!
-//! The original documentation has three conflicting sets of presets. We take only what is implemented: budgets, block size,
-//! watermark and concurrent generations, so a preset never causes a warning. Where the sets disagree, we use the value that two
-//! share, or else that of the production template.
+//! The original documentation has three conflicting sets of presets. We take only the memory budget, the watermark and the concurrent
+//! generations, so a preset never causes a warning. Where the sets disagree, we use the value that two share, or else that of the
+//! production template. Their budgets of tokens would not hold one long prompt.
 
 /// Returns a preset's values as pairs of setting path and text.
 pub(crate) fn values(name: &str) -> &'static [(&'static str, &'static str)] {
     match name {
         "development" => &[
-            ("cache.tokens_max", "2048"),
             ("cache.bytes_max", "1GiB"),
             ("process.generations_concurrent_max", "2"),
             ("log.level", "debug"),
         ],
         "production" => &[
-            ("cache.tokens_max", "16384"),
             ("cache.bytes_max", "8GiB"),
             ("cache.watermark_high", "0.8"),
             ("process.generations_concurrent_max", "8"),
         ],
         "high_performance" => &[
-            ("cache.tokens_max", "16384"),
             ("cache.bytes_max", "16GiB"),
             ("cache.watermark_high", "0.9"),
             ("process.generations_concurrent_max", "16"),
             ("process.queue_max", "1024"),
         ],
         "memory_efficient" => &[
-            ("cache.tokens_max", "4096"),
             ("cache.bytes_max", "2GiB"),
             ("cache.watermark_high", "0.6"),
             ("process.generations_concurrent_max", "2"),
         ],
         "bulk_processing" => &[
-            ("cache.tokens_max", "16384"),
             ("cache.bytes_max", "8GiB"),
             ("process.generations_concurrent_max", "16"),
             ("process.queue_max", "4096"),

@@ -83,6 +83,7 @@ pub(crate) fn settle(collector: &mut Collector) -> Loaded {
     }
     let winning: Vec<&Given> = winners(&collector.given);
     loaded.warnings.extend(winning.into_iter().filter_map(warn));
+    withdraw_preset(&mut loaded, collector.memory_limit_bytes);
     derive_budgets(&mut loaded, collector.memory_limit_bytes);
     derive(&mut loaded);
     crate::address::derive(&mut loaded);
@@ -330,10 +331,28 @@ fn warning(given: &Given, code: &'static str, message: String, hint: Option<Stri
 /// A `max_tokens` below this bound of the original system causes a warning.
 const TOKENS_USEFUL_MIN: u64 = 512;
 
+/// Whether the cache's default budget is all that the memory limit allows. The size of a model's weights is not known yet.
+fn fills_limit(loaded: &Loaded) -> bool {
+    loaded.settings.hardware.dedicated && !loaded.has_weights()
+}
+
+/// Lets the defaults of a gateway and of a dedicated node replace a preset's values, which are made for the embedded model.
+fn withdraw_preset(loaded: &mut Loaded, limit_bytes: Option<u64>) {
+    let is_gateway = !loaded.settings.model.servers.is_empty();
+    let fills_limit = fills_limit(loaded) && limit_bytes.is_some();
+    loaded.origins.retain(|path, origin| {
+        let has_own_default = match path.as_str() {
+            "process.generations_concurrent_max" => is_gateway,
+            "cache.bytes_max" => fills_limit,
+            _ => false,
+        };
+        !(has_own_default && matches!(origin, Origin::Preset { .. }))
+    });
+}
+
 /// Derives the default budgets from the memory limit and from what the node stores.
 fn derive_budgets(loaded: &mut Loaded, limit_bytes: Option<u64>) {
-    // The size of the weights is not known yet.
-    let fills_limit = loaded.settings.hardware.dedicated && !loaded.has_weights();
+    let fills_limit = fills_limit(loaded);
     let settings = &mut loaded.settings;
     let is_set = |path: &str| loaded.origins.contains_key(path);
     let fitting_bytes = limit_bytes

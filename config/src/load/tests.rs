@@ -130,7 +130,7 @@ fn a_flag_wins_over_a_variable_over_a_file_over_a_preset() {
         (Some(3_000), "flag --set")
     );
     let preset = load_from("preset: production", &[], &[]).expect("settles");
-    assert_eq!(preset.settings.cache.tokens_max, Some(16_384));
+    assert_eq!(preset.settings.cache.tokens_max, None);
     assert_eq!(preset.settings.cache.bytes_max, 8 << 30);
     assert_eq!(preset.warnings, []);
     let env = [
@@ -141,9 +141,32 @@ fn a_flag_wins_over_a_variable_over_a_file_over_a_preset() {
         .expect("settles")
         .settings;
     assert_eq!(
-        (chosen.cache.tokens_max, chosen.cache.bytes_max),
-        (Some(4_096), 64 << 20)
+        (
+            chosen.process.generations_concurrent_max,
+            chosen.cache.bytes_max
+        ),
+        (2, 64 << 20)
     );
+}
+
+#[test]
+fn no_preset_limits_the_tokens_or_a_gateways_requests() {
+    let gateway =
+        "model: {name: m, servers: [s]}\noutbound: {targets: {s: {url: 'http://127.0.0.1:1'}}}";
+    let default = load_from(gateway, &[], &[])
+        .expect("settles")
+        .settings
+        .process;
+    for preset in crate::key::PRESETS {
+        let loaded = load_from(gateway, &[], &[("preset", preset)]);
+        let Settings { cache, process, .. } = loaded.expect(preset).settings;
+        assert_eq!(cache.tokens_max, None, "{preset}");
+        assert_eq!(
+            process.generations_concurrent_max, default.generations_concurrent_max,
+            "{preset}"
+        );
+        assert!(process.queue_max >= default.queue_max, "{preset}");
+    }
 }
 
 #[test]
