@@ -37,9 +37,9 @@ zoneLabel: topology.kubernetes.io/zone
 # Also serve the six business services, on ports 8000 to 8005. They write nothing until `settings.model` names a model.
 businessServices: false
 
-# The memory limit sets the cache's budget and buffers. Kubernetes requests as much as the limit.
+# The memory limit sets the cache's budget and buffers. Kubernetes requests as much as the limit. The default request of CPU is
+# one core, or with `gpu.shared` and no limit of CPU the five that eight loading GPUs need.
 resources:
-  requests: {cpu: "1"}
   limits: {memory: 2Gi}
 
 # Each full member's volume, for its metadata, its disk tier and downloaded models. Kubernetes cannot change these after the installation.

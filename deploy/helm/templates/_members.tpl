@@ -105,6 +105,8 @@ mountsMemory: {{ and .keepMemory (empty $private) }}
 {{- define "ultrakv.completed" -}}
 {{- $member := .Member }}
 {{- $resources := $member.resources | default dict }}
+{{- $servesGpus := and (eq ($member.component | default "") "blocks") (not (dig "limits" "cpu" "" $resources)) }}
+{{- $resources = mergeOverwrite (dict "requests" (dict "cpu" (ternary "5" "1" $servesGpus))) $resources }}
 {{- /* A pod cannot tell a restart from a lower `replicas`. */}}
 {{- $settings := dict "cluster" (dict "shrink_on_stop" true "forget_after" "1h") }}
 {{- with dig "limits" "memory" "" $resources }}

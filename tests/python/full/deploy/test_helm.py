@@ -47,6 +47,12 @@ def test_lint(values):
     assert done.returncode == 0, done.stdout
 
 
+@pytest.mark.parametrize(("values", "cores"), [([], "5"), (["resources.requests.cpu=3"], 3), (["resources.limits.cpu=2"], "1")])
+def test_a_block_member_requests_the_cores_that_its_gpus_need(values, cores):
+    _, blocks = pods("gpu.shared=true", *values)
+    assert container(blocks)["resources"]["requests"] == {"cpu": cores}
+
+
 def test_voters_take_nothing_that_is_meant_for_gpu_machines():
     voter, blocks = pods(*LARGE, "settings.cache.bytes_max=900GiB", "hostNetwork=true")
     assert container(voter)["resources"] == {"requests": {"cpu": "2"}, "limits": {"memory": "4096Mi"}}
