@@ -4,7 +4,6 @@ pub(crate) mod access;
 mod diagnosis;
 mod explain;
 pub(crate) mod limits;
-pub(crate) mod lookups;
 pub(crate) mod monitor;
 pub(crate) mod operate;
 pub(crate) mod pins;
@@ -12,6 +11,7 @@ pub(crate) mod purge;
 pub(crate) mod quota;
 mod rdma;
 pub(crate) mod report;
+pub(crate) mod savings;
 pub(crate) mod slots;
 mod stats;
 pub(crate) mod status;
@@ -24,8 +24,8 @@ use ultrakv_actors::Node;
 use ultrakv_cluster_raft::tenure::Tenures;
 use ultrakv_cluster_transport::mesh::Mesh;
 
-use self::lookups::LookupCounters;
 use self::report::ReportSource;
+use self::savings::Savings;
 use crate::block::Blocks;
 use crate::entry::EntryRouter;
 use crate::local::LocalNode;
@@ -53,7 +53,7 @@ pub struct Admin {
     pub(crate) entries: EntryRouter,
     pub(crate) blocks: Blocks,
     pub(crate) prompts: Arc<Prompts>,
-    pub(crate) lookups: LookupCounters,
+    pub(crate) savings: Savings,
     /// See [`Self::has_joined`].
     pub(crate) has_joined: AtomicBool,
 }

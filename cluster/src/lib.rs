@@ -54,7 +54,6 @@ pub use ultrakv_wire::{Incarnation, NodeId, frame as wire};
 pub use admin::Admin;
 pub use admin::access::{AccessError, TokenGrant, TokenStatus};
 pub use admin::limits::Limit;
-pub use admin::lookups::ModelLookups;
 pub use admin::operate::{
     JobKind, JobReport, JoinReport, LayoutReport, NodeLayout, OperateError, SteppedAside,
 };
@@ -62,6 +61,7 @@ pub use admin::pins::{PinError, PinReport};
 pub use admin::purge::PurgeReport;
 pub use admin::quota::{KeptRoom, ServiceUse};
 pub use admin::report::{NodeReport, NodeReportResult};
+pub use admin::savings::ModelSavings;
 pub use admin::slots::{SlotMap, SlotRange};
 pub use admin::status::{
     Check, ClusterStatus, Failover, Member, Persistence, Quorum, Role, ServiceStatus,

@@ -44,8 +44,10 @@ pub(crate) fn new(
     mover: Option<BlockMover>,
 ) -> Arc<Prompts> {
     let local = &stores.local;
+    let earlier_erasures = || stores.user_erasures(&local.consensus.view());
     Prompts::new(NodeParts {
         me: local.me,
+        boot: local.boot,
         consensus: local.consensus.clone(),
         cache: local.cache.clone(),
         callers: Arc::clone(&blocks.callers),
@@ -54,6 +56,7 @@ pub(crate) fn new(
             mover,
         }),
         erased: Arc::clone(&stores.erased),
+        earlier_erasures: (!local.is_member()).then(earlier_erasures),
         clock: local.clock.clone(),
         entropy: local.entropy.clone(),
     })

@@ -36,8 +36,8 @@ use ultrakv_wire::{Incarnation, NodeId};
 
 pub use self::error::ClusterStartError;
 use crate::admin::Admin;
-use crate::admin::lookups::LookupCounters;
 use crate::admin::report::ReportSource;
+use crate::admin::savings::Savings;
 use crate::backup::Archives;
 use crate::block::{BlockMover, BlockOptions, BlockParts, BlockReports, Blocks};
 use crate::entry::{EntryHost, EntryRouter, HostLinks, HostPlan, TenureCheck};
@@ -145,7 +145,7 @@ pub(crate) async fn start(
         report_source,
         tenures,
         entries,
-        lookups: LookupCounters::default(),
+        savings: Savings::default(),
         has_joined: false.into(),
     };
     Ok(handle(admin, rates, &handlers, control))

@@ -38,7 +38,7 @@ mod yaml;
 pub use environment::{COMMAND_LINE_VARIABLES, is_prefixed};
 pub use folders::TIER_SKIPPED_FILE;
 pub use load::{load, load_unchecked, load_within};
-pub use plan::{Binds, Plan, PlanRequest, PlanRow, PlanWarning, Shape, plan};
+pub use plan::{Binds, NumberType, Plan, PlanRequest, PlanRow, PlanWarning, Shape, plan};
 pub use problem::{ConfigError, Origin, Problem, Warning};
 pub use profile::{Field, FieldKind, Fields, Keep, LocalizedText, Method, Mount, Profile, Route};
 pub use schema::schema;

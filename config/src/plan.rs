@@ -1,8 +1,44 @@
 //! Capacity planning: bytes per token for a model shape, memory for a number of tokens, and which budget is reached first.
 
+use std::str::FromStr;
+
 use serde::Serialize;
 
 use crate::settings::{CacheSettings, KvDtype, Settings, Strategy};
+
+/// The type of the numbers in an engine's keys and values. Unlike the embedded model, an engine can use 8 bits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NumberType {
+    name: &'static str,
+    bytes: u64,
+}
+
+impl From<KvDtype> for NumberType {
+    fn from(dtype: KvDtype) -> Self {
+        Self {
+            name: dtype.name(),
+            bytes: dtype.bytes(),
+        }
+    }
+}
+
+impl FromStr for NumberType {
+    type Err = &'static str;
+
+    /// Takes the names of the setting `model.kv_dtype`, and those of vLLM's `--kv-cache-dtype`.
+    fn from_str(name: &str) -> Result<Self, Self::Err> {
+        match name.to_ascii_lowercase().as_str() {
+            "float32" => Ok(KvDtype::F32.into()),
+            "float16" => Ok(KvDtype::F16.into()),
+            "bfloat16" => Ok(KvDtype::Bf16.into()),
+            "fp8" | "fp8_e4m3" | "fp8_e5m2" => Ok(Self {
+                name: "fp8",
+                bytes: 1,
+            }),
+            _ => Err("use float32, float16, bfloat16 or fp8"),
+        }
+    }
+}
 
 /// The dimensions that decide how large a token's keys and values are.
 ///
@@ -11,7 +47,7 @@ use crate::settings::{CacheSettings, KvDtype, Settings, Strategy};
 /// 7B-class model: [`Shape::SEVEN_B`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Shape {
-    /// The number of decoder layers in the model.
+    /// The number of decoder layers that keep keys and values for every token.
     pub layers: u16,
     /// Key and value heads; fewer than the query heads under grouped-query attention.
     pub kv_heads: u16,
@@ -29,12 +65,12 @@ impl Shape {
 
     /// Returns the bytes of one token's keys and values in all layers: `2 · layers · kv_heads · head_size · bytes`.
     #[must_use]
-    pub fn token_bytes(self, dtype: KvDtype) -> u64 {
+    pub fn token_bytes(self, dtype: NumberType) -> u64 {
         // At most 2 · 65535³ · 4, which is below 2^51.
         2 * u64::from(self.layers)
             * u64::from(self.kv_heads)
             * u64::from(self.head_size)
-            * dtype.bytes()
+            * dtype.bytes
     }
 }
 
@@ -44,7 +80,7 @@ pub struct PlanRequest<'a> {
     /// The model's shape.
     pub shape: Shape,
     /// Data type of keys and values.
-    pub dtype: KvDtype,
+    pub dtype: NumberType,
     /// The configured cache strategy. Blocks count at full size under every strategy, because their encoded size depends on their content.
     pub strategy: Strategy,
     /// Settings that contain the budgets.
@@ -155,7 +191,7 @@ pub fn plan(request: &PlanRequest<'_>) -> Plan {
     let needed = row(configured, true).bytes;
     Plan {
         shape: request.shape,
-        dtype: request.dtype.name(),
+        dtype: request.dtype.name,
         strategy: request.strategy.name(),
         policy: cache
             .policy
@@ -234,7 +270,7 @@ mod tests {
         let strategy = settings.cache.strategy;
         plan(&PlanRequest {
             shape: Shape::SEVEN_B,
-            dtype,
+            dtype: dtype.into(),
             strategy,
             settings,
         })
@@ -339,7 +375,7 @@ mod tests {
         settings.cache.block_tokens = 1_024;
         let request = PlanRequest {
             shape,
-            dtype: KvDtype::F32,
+            dtype: KvDtype::F32.into(),
             strategy: Strategy::Lru,
             settings: &settings,
         };

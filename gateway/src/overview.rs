@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use ultrakv_cluster::prompt::{CurvePoint, MissCount};
-use ultrakv_cluster::{JobReport, ModelLookups};
+use ultrakv_cluster::prompt::{CurvePoint, EngineStatus, MissCount};
+use ultrakv_cluster::{JobReport, ModelSavings};
 pub use ultrakv_gateway_inference::backend::ServerReport;
 
 use crate::history::History;
@@ -24,6 +24,10 @@ pub struct Overview {
     pub tiers: Vec<TierUsage>,
     /// Each service or share group, summed over the nodes with data.
     pub services: Vec<ServiceUsage>,
+    /// What the cache has saved each service and model on the nodes with data, the most first.
+    pub models: Vec<ModelSavings>,
+    /// The engines that report to a node with data, or have fallen silent, by name.
+    pub engines: Vec<EngineStatus>,
     /// Each model server, with the requests and tokens of all nodes with data.
     pub servers: Vec<ServerReport>,
     /// Each business service's traffic on the nodes with data, and its tasks.
@@ -73,9 +77,12 @@ pub struct NodeStats {
     /// The node's last hour. Only nodes exchange it; the overview has the sum. A node of an earlier release has none.
     #[serde(rename = "history_v1", skip_serializing_if = "Option::is_none")]
     pub(crate) history: Option<History>,
-    /// The lookups of engines, by service and model.
+    /// The engines that have reported to the node. Only nodes exchange them; the overview has those of all.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub models: Vec<ModelLookups>,
+    pub(crate) engines: Vec<EngineStatus>,
+    /// What the node has counted of the engines' savings, by service and model.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub models: Vec<ModelSavings>,
     /// The missed tokens that the node has counted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub misses: Vec<MissCount>,
@@ -213,7 +220,7 @@ pub struct TaskCounts {
 pub struct Finding {
     /// The finding's stable code.
     pub code: String,
-    /// The check that made the finding: `caching`, `memory`, `hits`, `gpu`, `quorum`, `certificates`, `round_trips`, `rdma`, `disk` or
+    /// The check that made the finding: `caching`, `engines`, `memory`, `hits`, `gpu`, `quorum`, `certificates`, `round_trips`, `rdma`, `disk` or
     /// `upstreams`.
     pub check: String,
     /// False for an informational finding, which needs no action.

@@ -10,10 +10,12 @@ mod gpu;
 pub(crate) mod latency;
 mod names;
 pub(crate) mod recorded;
+mod savings;
 pub(crate) mod services;
 
 use ultrakv_actors::GpuReport;
 use ultrakv_actors::clock::Clock;
+use ultrakv_cluster::ModelSavings;
 use ultrakv_config::Settings;
 use ultrakv_gateway_core::edge::spans;
 use ultrakv_gateway_core::outbound::Outbound;
@@ -28,6 +30,7 @@ pub(crate) fn render(
     recorded: &str,
     stats: &StatsSnapshot,
     business: &services::BusinessStats,
+    models: &[ModelSavings],
     gpus: &GpuReport,
     certificates: &Certificates,
 ) -> String {
@@ -35,6 +38,7 @@ pub(crate) fn render(
     names::native(&mut exposition, stats);
     names::expiries(&mut exposition, &certificates.expiries());
     names::documented(&mut exposition, stats);
+    savings::write(&mut exposition, models);
     services::write(&mut exposition, business);
     gpu::devices(&mut exposition, &gpus.devices);
     exposition.finish()

@@ -420,9 +420,9 @@ pub(crate) struct PlanArguments {
     /// Dimensions per head.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) head_size: Option<u16>,
-    /// Data type of keys and values.
-    #[arg(long, value_name = "float32|float16|bfloat16")]
-    pub(crate) dtype: Option<String>,
+    /// Data type of keys and values. The default is model.kv_dtype, or with --model-dir the model's own.
+    #[arg(long, value_name = "float32|float16|bfloat16|fp8")]
+    pub(crate) dtype: Option<ultrakv_config::NumberType>,
     /// Cache strategy.
     #[arg(long, value_name = "NAME")]
     pub(crate) strategy: Option<String>,

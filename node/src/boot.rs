@@ -333,7 +333,7 @@ fn budget_warnings(loaded: &Loaded, engine: &Engine) -> Vec<Warning> {
     };
     let plan = ultrakv_config::plan(&PlanRequest {
         shape,
-        dtype: settings.model.kv_dtype,
+        dtype: settings.model.kv_dtype.into(),
         strategy: settings.cache.strategy,
         settings,
     });

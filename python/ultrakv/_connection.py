@@ -24,7 +24,7 @@ from ._stream import PARTS_MAX, PIECE_BYTES, Bytes, ProtocolError, Stream, TlsSt
 from .errors import AuthenticationError, RequestError, UltraKVError, UnavailableError
 from .keys import Chain, Handle, Location, Member
 
-HELLO, REGISTER, UNREGISTER, LOCATE, LOAD, STORE, EXPECT = range(1, 8)
+HELLO, REGISTER, UNREGISTER, LOCATE, LOAD, STORE, EXPECT, REPORT = range(1, 9)
 BLOCK = 128
 VERSION = 2
 # The node closed the connection.
@@ -39,7 +39,7 @@ _REGIONS_MAX = 64
 _SEND_BYTES = 2 << 20
 # The version of a prompt's options that a node of 0.3.0 has, and the later ones that brought each option.
 _PROMPTS_VERSION_MIN = 3
-_PROMPT_VERSIONS = {"spans": 4, "tails": 4}
+_PROMPT_VERSIONS = {"spans": 4, "tails": 4, "reported": 6}
 _BEGAN_VERSION = 5
 _HELD = 0x8000
 _KNOWN = 1
@@ -330,6 +330,12 @@ class Connection:
 
     def keep(self, chain: Chain, query: Mapping[str, Any]) -> Any:
         return json.loads(self._call(EXPECT, self._encode(chain, chain.count, options=_options(query))))
+
+    def report(self, report: Mapping[str, Any]) -> Any:
+        """Returns `None` if the node takes no reports."""
+        if self._prompts_version < _PROMPT_VERSIONS["reported"]:
+            return None
+        return json.loads(self._call(REPORT, json.dumps(report).encode()))
 
     def load(self, chain: Chain, batch: Batch) -> None:
         """Loads the rest of a batch, up to the first miss."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from dataclasses import dataclass, fields
 from typing import Any, Literal, TypeVar
 
@@ -49,4 +50,5 @@ class EngineOptions:
             # A lookup must have time left for a second node.
             response_timeout=self.lookup_timeout / 2,
             ca=self.ca,
+            engine=socket.gethostname(),
         )

@@ -102,6 +102,7 @@ class Client:
         ca: A PEM file of the authorities to trust for ``https`` URLs.
         ssl_context: Used instead of ``ca``, for example for a client certificate.
             The client sets its ALPN protocols.
+        engine: The name by which ``ultrakv doctor`` calls this client if its token is refused.
     """
 
     def __init__(
@@ -116,6 +117,7 @@ class Client:
         response_timeout: float = 2.0,
         ca: str | os.PathLike[str] | None = None,
         ssl_context: ssl.SSLContext | None = None,
+        engine: str | None = None,
     ) -> None:
         if transport not in ("auto", "local", "tcp"):
             raise RequestError("option_invalid", "transport is auto, local or tcp")
@@ -126,7 +128,7 @@ class Client:
         elif ca or ssl_context:
             raise RequestError("option_invalid", "ca and ssl_context need an https URL")
         # A node that knows only version 1 must respond, so that it can be named as too old.
-        hello = Hello({"version": 1, "version_max": VERSION, "service": service}, token, token_file)
+        hello = Hello({"version": 1, "version_max": VERSION, "service": service, "engine": engine}, token, token_file)
         self._cluster = Cluster(seeds, hello, ssl_context, transport, _seconds("response_timeout", response_timeout))
         self._timeout = _seconds("timeout", timeout)
         self._router = Router(self._cluster)
@@ -287,6 +289,7 @@ class Namespace:
         local_blocks: int = 0,
         tail_tokens: int = 0,
         is_late: bool = False,
+        is_reported: bool = False,
     ) -> Namespace:
         """A view of the same blocks, for the calls of one request.
 
@@ -299,6 +302,7 @@ class Namespace:
             local_blocks: The leading blocks that the engine's own cache has, which are no miss. A lookup counts them as used.
             tail_tokens: The prompt's tokens after its last block, which are added to a miss.
             is_late: The request has ended. Its stores are declined if the blocks were deleted in any way since `began`.
+            is_reported: The engine reports its tokens itself, so a counted lookup only has its miss explained.
         """
         prompt = {
             "traceparent": traceparent,
@@ -306,6 +310,7 @@ class Namespace:
             "ticket": ticket,
             "too_slow": is_too_slow,
             "late": is_late,
+            "reported": is_reported,
             "began": began and monotonic() - (time.time() - began),
             "engine": {"local_blocks": local_blocks, "tail_tokens": tail_tokens} if local_blocks or tail_tokens else None,
         }
@@ -510,11 +515,11 @@ class Namespace:
             with contextlib.suppress(UnavailableError):
                 client._cluster.run(node, lambda c: c.expect(hinted), deadline)
 
-    def hold(self, keys: Sequence[bytes], blocks: int, *, engine: tuple[int, int] | None = None, timeout: float | None = None) -> Held:
+    def hold(self, keys: Sequence[bytes], blocks: int, *, timeout: float | None = None) -> Held:
         """Says that the engine's own cache holds the first `blocks` of a chain, and is about to drop the others.
 
         A full node evicts held blocks first, so save what it lacks before you drop them, with `is_late`. The view needs `began`.
-        `engine` is a number for the engine and the bytes of its cache, for the capacity curve. Raises `UnavailableError`.
+        Raises `UnavailableError`.
         """
         if not 0 <= blocks <= _length(keys) or not keys:
             raise RequestError("option_invalid", "blocks must be 0 to the number of keys, which is at least 1")
@@ -522,7 +527,7 @@ class Namespace:
         keys = keys if isinstance(keys, Keys) else Keys(keys)
         # The lookup that finds the chain's node is no use.
         located = self.for_request()._chain(keys)
-        chain = self._chain(keys, hold={"blocks": blocks, "engine": engine})
+        chain = self._chain(keys, hold={"blocks": blocks})
         response = self._client._router.hold(located, chain, deadline)
         return Held(response["cached"], response["wanted"], response["full"])
 

@@ -15,6 +15,7 @@ import torch
 
 from ._checkpoint import digest_of
 from ._options import EngineOptions
+from ._reporter import Reporter
 from ._sglang_heads import head_replicas
 from ._sglang_prompts import Owner, Prompts, chain_through, watch
 from ._sglang_release import check_config, controller, hashing, hicache, tree, unsupported_release, version
@@ -98,6 +99,8 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
         self.ultrakv_prompts = Prompts() if self._has_chains else None
         watch(tree.UnifiedRadixCache, controller.HybridCacheController, hashing.get_storage_hash_str)
         self._client = self._options.client()
+        self._client._on_load = self._note_transport
+        self._transport: str | None = None
         self._local = threading.local()
         self._weights = ServerWeights(str(storage_config.model_name), self._options.revision)
         self._pools: dict[Any, _Pool] = {}
@@ -105,10 +108,41 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
         self._counted_requests: deque[str] = deque(maxlen=_COUNTED_REQUESTS_MAX)
         # Copies of attachments that wait for their blocks: the arguments of `_transfer`. Only SGLang's backup thread uses them.
         self._deferred: list[tuple[list[str], list[str] | None, list[Any], str | None]] = []
+        self._tokens = {"loaded": 0, "savable": 0, "saved": 0}
+        self._lacks_users = False
+        self._reporter: Reporter | None = None
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         super().register_mem_pool_host(mem_pool_host)
         self._pools[PoolName.KV] = _Pool(mem_pool_host)
+        if self._is_first_rank() and not self._reporter:
+            self._reporter = Reporter(self._options, self._describe)
+
+    def _is_first_rank(self) -> bool:
+        config = self._config
+        return not (config.tp_rank or config.pp_rank or config.attn_cp_rank)
+
+    def _model_name(self) -> str:
+        # SGLang appends the format of its pages.
+        name = re.sub(r"-dtype_\w+$", "", str(self._config.model_name))
+        tag = getattr(self.mem_pool_host, "storage_format_tag", None)
+        return name.removesuffix(f"-{tag}") if tag else name
+
+    def _describe(self) -> dict[str, object]:
+        """The backend learns neither what SGLang computes, nor how quickly."""
+        return {
+            "version": f"SGLang {version}",
+            "model": self._model_name(),
+            "ranks": self._config.tp_size * self._config.pp_size,
+            "transport": self._transport,
+            "slow_path": "blocks travel by TCP" if self._transport == "tcp" else None,
+            "lacks_users": self._lacks_users,
+            "tokens": self._tokens.copy(),
+        }
+
+    def _note_transport(self, transport: str, blocks: int) -> None:
+        if blocks:
+            self._transport = transport
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
         super().register_mem_host_pool_v2(host_pool, host_pool_name)
@@ -147,6 +181,8 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
         return self._client.namespace(f"sglang/{digest_of(attributes)}", salt=self._options.salt, tokens=self.mem_pool_host.page_size)
 
     def close(self) -> None:
+        if self._reporter:
+            self._reporter.close()
         self._client.close()
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
@@ -259,16 +295,12 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
 
     def _count_as(self, extra_info: Any) -> str | None:
         """The served model's name, for one lookup of each request. Every rank looks it up, and does so again while it waits."""
-        config = self._config
         request_id = (getattr(extra_info, "extra_info", None) or {}).get("request_id")
-        if config.tp_rank or config.pp_rank or config.attn_cp_rank or request_id == _PROBE_ID or request_id in self._counted_requests:
+        if not self._is_first_rank() or request_id == _PROBE_ID or request_id in self._counted_requests:
             return None
         if request_id:
             self._counted_requests.append(request_id)
-        # SGLang appends the format of its pages.
-        name = re.sub(r"-dtype_\w+$", "", str(config.model_name))
-        tag = getattr(self.mem_pool_host, "storage_format_tag", None)
-        return name.removesuffix(f"-{tag}") if tag else name
+        return self._model_name()
 
     def _match(self, keys: list[str], extra_info: Any, attachments: list[str], spans: Sequence[int] = (), *, counts: bool = True) -> Match:
         prefix = self._prefix(extra_info)
@@ -301,9 +333,22 @@ class UltraKVStorage(hicache.HiCacheStorage):  # type: ignore[misc, name-defined
             return cache.load(chain, buffers, start) if is_load else cache.store(chain, buffers, start)
 
         done = self._request(transfer, keys, prefix)
+        if not attachment:
+            self._count(len(keys), done, is_load=is_load)
         while not is_load and not attachment and self._deferred and self._deferred[-1][0][-1] in keys[:done]:
             self._transfer(*self._deferred.pop(), is_load=False)
         return done
+
+    def _count(self, pages: int, done: int, *, is_load: bool) -> None:
+        """SGLang loads on one thread, and saves on another."""
+        size = self.mem_pool_host.page_size
+        if is_load:
+            self._tokens["loaded"] += done * size
+            return
+        self._tokens["savable"] += pages * size
+        self._tokens["saved"] += done * size
+        if done and not (self.ultrakv_prompts and self.ultrakv_prompts.knows_users):
+            self._lacks_users = True
 
     def _staging(self, pool: _Pool) -> Any:
         """This thread's shared memory, as one row for each page.

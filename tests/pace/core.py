@@ -3,6 +3,7 @@
 import functools
 import itertools
 import os
+import queue
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -53,7 +54,9 @@ class Server(EngineCore):
     engines_running = False
     shutdown_state = EngineShutdownState.RUNNING
     _handle_shutdown = EngineCoreProc._handle_shutdown
+    _handle_client_request = EngineCoreProc._handle_client_request
     has_work = EngineCoreProc.has_work
+    input_queue = queue.SimpleQueue()
 
     def _send_abort_outputs(self, requests):
         assert not requests, "a stop aborts requests unless the engine has a `shutdown_timeout`"

@@ -54,6 +54,9 @@ class EngineCore(metaclass=Complete):
     def set_weight_version(self, weight_version):
         pass
 
+    def _handle_client_request(self, request_type, request):
+        pass
+
     def collective_rpc(self, method, args=()):
         return [getattr(worker, method)(*args) for worker in self.workers]
 
@@ -163,7 +166,7 @@ CHECKED = {
     "vllm.v1.core.kv_cache_utils": "FreeKVCacheBlockQueue KVCacheBlock",
     "vllm.v1.core.sched.output": "CachedRequestData KVConnectorBlockState SchedulerOutput",
     "vllm.v1.core.single_type_kv_cache_manager": "SingleTypeKVCacheManager",
-    "vllm.v1.engine": "EngineCoreOutput EngineCoreOutputs",
+    "vllm.v1.engine": "EngineCoreOutput EngineCoreOutputs EngineCoreRequestType",
     "vllm.v1.engine.core": "EngineCoreProc",
     "vllm.v1.outputs": "KVConnectorOutput",
     "vllm.v1.request": "Request",
@@ -231,6 +234,10 @@ class Pool:
             assert block.ref_cnt > 0
             block.ref_cnt -= 1
 
+    def evict_blocks(self, numbers):
+        for number in numbers:
+            self.blocks[number].block_hash = None
+
     def held(self):
         return [block.block_id for block in self.blocks if block.ref_cnt]
 
@@ -240,7 +247,9 @@ def config(url, ranks, options):
     return Object(
         backend="CPU_ATTN",
         instance_id=str(time.time_ns()),
-        kv_transfer_config=Object(kv_connector_extra_config=extra, kv_load_failure_policy="fail", is_kv_consumer=True, is_kv_producer=True),
+        kv_transfer_config=Object(
+            kv_connector_extra_config=extra, kv_load_failure_policy="fail", is_kv_consumer=True, is_kv_producer=True, engine_id="engine"
+        ),
         model_config=Object(
             model=__file__,
             model_weights="",
@@ -345,7 +354,8 @@ class Engine:
 def request(name, keys, tokens=0, **fields):
     counts = {"num_tokens": tokens, "num_prompt_tokens": tokens, "num_computed_tokens": 0, "num_preemptions": 0, "max_tokens": 16}
     unset = dict.fromkeys(["skip_reading_prefix_cache", "mm_features", "lora_request", "kv_transfer_params", "lacks_pages"])
-    return Request(request_id=name, block_hashes=keys, shared_prefix_boundary=0, priority=0, **counts | unset | fields)
+    arrival = {"arrival_time": time.time()}
+    return Request(request_id=name, block_hashes=keys, shared_prefix_boundary=0, priority=0, **arrival | counts | unset | fields)
 
 
 class Request(Object):

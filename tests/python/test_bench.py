@@ -26,6 +26,17 @@ def test_a_node_is_measured_with_the_pages_of_a_model(binary, node, tmp_path, fl
     assert report["load"]["gb_per_second"] * 1e9 == pytest.approx(report["load"]["tokens_per_second"] * 256)
 
 
+def test_a_benchmark_evicts_nothing_unless_it_is_told_to(binary, connect):
+    with testbed.start_node(binary, {"cache": {"bytes_max": "64MiB"}}) as node:
+        cache, keys = connect(node).namespace("m"), testbed.chain(20)
+        cache.store(keys, [testbed.payload(key, testbed.MIB) for key in keys])
+        assert 0 < json.loads(bench(binary, testbed.url(node)).stdout)["prompts"] < 3
+        refused = bench(binary, testbed.url(node), "--token-bytes", 512 << 10)
+        assert refused.returncode == 1 and "bench_node_full" in refused.stderr and "--evict" in refused.stderr
+        assert cache.lookup(keys) == 20
+        assert json.loads(bench(binary, testbed.url(node), "--token-bytes", 512 << 10, "--evict").stdout)["prompts"] == 3
+
+
 def test_errors_have_a_status_and_name_their_cause(binary, guarded, tmp_path):
     url, token = testbed.url(guarded), tmp_path / "token"
     token.write_text(TOKENS["alpha:read"])

@@ -111,13 +111,13 @@ def test_an_erasure_counts_its_blocks_and_names_the_engines(start_gateway, tmp_p
     chat(node, "x" * (5 * prompts.BLOCK_TEXT + 1), cache_salt="ann", service="other")
     assert prompts.erase(node, "anne", "other")["blocks"] == 0
     report = prompts.erase(node, "ann", "other")
-    engines = [{"engine": "engine", "reason": "own_cache"}]
-    assert report == {"blocks": 5, "entries": 0, "pending_nodes": [], "former_nodes": [], "uncovered_engines": engines}
+    assert {"engine": "own_cache"}.items() <= {it["engine"]: it["reason"] for it in report.pop("uncovered_engines")}.items()
+    assert report == {"blocks": 5, "entries": 0, "pending_nodes": [], "former_nodes": [], "confirmed_engines": 0}
     wait_until(lambda: '"blocks":5' in (tmp_path / "audit").read_text(), "the audit record")
-    engine.client.namespace("sglang/earlier-backend").store(chain(1), [b"of no user"])
+    prompts.report(engine.client, name="sglang-1", lacks_users=True, has_stopped=True)
     report = prompts.erase(node, "ann", "other")
     assert report["blocks"] == 0
-    assert report["uncovered_engines"][1]["reason"] == "no_user" and "SGLang" in report["warning"]
+    assert report["uncovered_engines"][0]["reason"] == "no_user" and "sglang-1" in report["warning"]
 
 
 @pytest.mark.parametrize("scope", ["computed", "all"])

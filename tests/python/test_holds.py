@@ -183,11 +183,13 @@ def test_the_deletions_of_others_stop_no_late_save(binary, connect):
 
 
 def test_the_capacity_curve_adds_the_caches_of_engines_that_save_late(binary, connect):
-    def predicted(engine):
-        with start_small(binary, "lru") as node:
-            cache = connect(node).namespace("m", tokens=16)
-            of_request(cache).hold(chain(1), 1, engine=engine)
-            chains = [chain(BLOCKS) for _ in range(24)]
+    with start_small(binary, "lru") as node:
+        client = connect(node)
+        cache = client.namespace("m", tokens=16)
+        chains = [chain(BLOCKS) for _ in range(24)]
+
+        def predicted(held_bytes):
+            prompts.report(client, held_bytes=held_bytes)
             # The curve samples blocks at random. With so many rounds, the first one's misses stay far below the threshold.
             for keys in chains * 10:
                 cache.lookup(keys)
@@ -197,8 +199,8 @@ def test_the_capacity_curve_adds_the_caches_of_engines_that_save_late(binary, co
             wait_until(lambda: testbed.metric(node, name % 400) > 0.7, "the curve")
             return testbed.metric(node, name % 100)
 
-    assert predicted(None) < 0.1
-    assert predicted((1, 8 * MIB)) > 0.7
+        assert predicted(0) < 0.1
+        wait_until(lambda: predicted(8 * MIB) > 0.7, "the engine's cache to count")
 
 
 def test_a_wrong_hold_is_refused(client):

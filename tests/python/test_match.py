@@ -115,7 +115,7 @@ def test_lookups_are_counted_for_a_bounded_number_of_models(binary, own_node, co
     cache.store(keys[:3], [b"x"] * 3)
     assert cache.lookup(keys) == cache.match(keys).blocks == 3
     shown = common.output(binary, "stats", "--url", testbed.url(own_node))
-    assert shown.index("org/_model__: hit tokens") < shown.index("15 952") < shown.index("total requests")
+    assert shown.index("org/_model__") < shown.index("15 952") < shown.index("this node")
     for number in range(70):
         client.namespace(str(number), tokens=1).lookup(keys[:1])
     families = text_string_to_metric_families(own_node.get("/metrics", "admin")[1].decode())

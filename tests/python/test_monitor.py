@@ -53,9 +53,9 @@ def test_doctor_advises_from_the_disk_tier_that_there_is(binary, connect, tmp_pa
 
 
 def recent(binary: str, node: common.Node) -> dict[str, str]:
-    """The rows of the first table of `ultrakv stats`, without the time of the last use."""
-    title, *lines = common.output(binary, "stats", "--url", testbed.url(node)).splitlines()[:5]
-    assert title.startswith(" last 15 minutes")
+    """The rows of the table of traffic in `ultrakv stats`, without the time of the last use."""
+    tables = common.output(binary, "stats", "--url", testbed.url(node)).split("\n\n")
+    _, *lines = next(it for it in tables if it.startswith(" last 15 minutes")).splitlines()
     rows = [re.split(" {2,}", line.strip()) for line in lines]
     return {kind: "|".join([state, *figures]) for kind, state, _, *figures in rows}
 
@@ -63,23 +63,23 @@ def recent(binary: str, node: common.Node) -> dict[str, str]:
 def test_stats_says_whether_engines_and_services_work(binary: str, connect) -> None:
     with testbed.start_node(binary, services.SETTINGS) as node:
         cache, keys = connect(node).namespace("m", tokens=16), testbed.chain(4)
-        assert recent(binary, node) == dict.fromkeys(["engines", "inference", "services", "tasks"], "idle|0|0|-")
+        assert recent(binary, node) == {"engines": "idle|0|0"}
         assert testbed.metric(node, 'ultrakv_service_requests_total{service="export_ia",outcome="succeeded"}') == 0
         # Prometheus needs the zero to see the first failure.
         assert b'ultrakv_tasks_ended_total{kind="workflow",status="failed"} 0' in node.get("/metrics", "admin")[1]
         cache.lookup(keys)
-        assert recent(binary, node)["engines"] == "no hits|1|0|0 (0.0 %)"
+        assert recent(binary, node)["engines"] == "no hits|1|0"
         cache.store(keys, [b"block"] * 4)
         cache.lookup(keys)
-        assert recent(binary, node)["engines"] == "working|3|0|64 (50.0 %)"
+        assert recent(binary, node)["engines"] == "working|3|0"
         with pytest.raises(UltraKVError):
             connect(node, service="unknown").namespace("m").lookup(keys)
-        assert recent(binary, node)["engines"].startswith("degraded|3|1|")
+        assert recent(binary, node)["engines"] == "degraded|3|1"
 
         client = services.Services.of(node)
         client.export("A plan.", "txt")
         client.fail_workflow()
-        testbed.wait_until(lambda: recent(binary, node)["tasks"] == "failing|1|1|-", "the ended tasks")
+        testbed.wait_until(lambda: recent(binary, node).get("tasks") == "failing|1|1", "the ended tasks")
         assert recent(binary, node)["services"].startswith("working|")
         assert testbed.metric(node, 'ultrakv_service_requests_total{service="export_ia",outcome="succeeded"}') >= 3
 

@@ -38,6 +38,8 @@ pub const GPU_TENSORS_MAX: usize = 512;
 const ITEM_BYTES: usize = 24;
 /// The longest `REGISTER` request. It fits the largest set of GPU pages.
 const REGISTER_BYTES_MAX: usize = 64 << 10;
+/// The longest `REPORT` request. It fits the counts of a thousand services.
+const REPORT_BYTES_MAX: usize = 256 << 10;
 
 /// The type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +58,8 @@ pub enum Kind {
     Store,
     /// A client's hint that a chain will be used soon.
     Expect,
+    /// An engine's report about itself.
+    Report,
     /// One block of the response to a load.
     Block,
     /// The node's refusal of a request.
@@ -64,7 +68,7 @@ pub enum Kind {
 
 impl Kind {
     /// The kinds that clients send.
-    pub const REQUESTS: [Self; 7] = [
+    pub const REQUESTS: [Self; 8] = [
         Self::Hello,
         Self::Register,
         Self::Unregister,
@@ -72,6 +76,7 @@ impl Kind {
         Self::Load,
         Self::Store,
         Self::Expect,
+        Self::Report,
     ];
 
     const fn row(self) -> (u8, &'static str) {
@@ -83,6 +88,7 @@ impl Kind {
             Self::Load => (5, "load"),
             Self::Store => (6, "store"),
             Self::Expect => (7, "expect"),
+            Self::Report => (8, "report"),
             Self::Block => (128, "block"),
             Self::Error => (255, "error"),
         }
@@ -158,6 +164,7 @@ pub fn parse_head(head: [u8; HEAD_BYTES]) -> Result<(Kind, usize), Malformed> {
     let length_max = match kind {
         Kind::Hello | Kind::Unregister => JSON_BYTES_MAX,
         Kind::Register => REGISTER_BYTES_MAX,
+        Kind::Report => REPORT_BYTES_MAX,
         _ => BODY_BYTES_MAX,
     };
     match count(&mut length.as_slice())? {

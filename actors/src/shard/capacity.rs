@@ -19,6 +19,10 @@ pub struct Capacity {
     pub is_quota: bool,
     /// Whether new blocks evict others from memory.
     pub is_full: bool,
+    /// The bytes that the domain can add before that is so.
+    pub free_bytes: u64,
+    /// The same in tokens.
+    pub free_tokens: u64,
     /// The mean size of the domain's blocks; 0 while there are none.
     pub block_bytes: u64,
 }
@@ -50,6 +54,8 @@ impl ShardState {
         let level = self.budget.watermark_low.saturating_sub(FULL_MARGIN);
         let is_quota_used =
             used.block_bytes + used.entry_bytes + block_bytes > by_quota - by_quota / 10;
+        let free = |limit: u64, used: u64| (limit / 1000 * u64::from(level)).saturating_sub(used);
+        let free_tokens = |limit: Option<u64>, used| free(limit.unwrap_or(u64::MAX), used);
         let disk = self
             .link
             .disk
@@ -62,6 +68,10 @@ impl ShardState {
             is_full: is_quota_used
                 || u64::from(usage.blocks) * 1000 > blocks_max * u64::from(level)
                 || !Excess::above(&usage, &self.budget, level).is_none(),
+            free_bytes: free(self.budget.bytes_max, usage.bytes)
+                .min(free(quota.bytes_max, used.block_bytes + used.entry_bytes)),
+            free_tokens: free_tokens(self.budget.tokens_max, usage.tokens)
+                .min(free_tokens(quota.tokens_max, used.tokens)),
             block_bytes,
         }
     }

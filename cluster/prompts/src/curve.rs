@@ -139,7 +139,7 @@ impl Prompts {
             memory_bytes,
             disk_bytes: u64::try_from(disk * u128::from(memory_bytes) / u128::from(own))
                 .unwrap_or(u64::MAX),
-            engine_bytes: self.engine_sizes.lock().total(),
+            engine_bytes: self.engines.sizes.lock().total(self.node.clock.now()),
         }
     }
 

@@ -3,7 +3,6 @@
 //! Each is a record in the cluster's log of deletions, so a member that is down applies it when it returns. While a running member has
 //! yet to apply an erasure, the user's blocks have other keys on all nodes, so that none is read.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -15,7 +14,7 @@ use ultrakv_cluster_protocol::metadata::{Command, DeletedBlock, Erasure, MissedD
 use ultrakv_cluster_raft::ControlError;
 use ultrakv_wire::NodeId;
 
-use crate::Prompts;
+use crate::{Prompts, UncoveredEngine};
 
 /// How long a call waits for a member whose disk tier is loading, before it names the member as pending.
 const LOADING_WAIT: Duration = Duration::from_secs(2);
@@ -45,9 +44,16 @@ pub struct ErasureReport {
     /// The members that have erased the user, but did not send their count.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub uncounted_nodes: Vec<NodeId>,
-    /// The engines that store blocks without their user.
+    /// The number of engines that have evicted the user's pages from their own caches.
+    pub confirmed_engines: usize,
+    /// The engines for which the erasure cannot vouch.
+    pub uncovered_engines: Vec<UncoveredEngine>,
+    /// The server's id of each engine that reports.
     #[serde(skip)]
-    pub engines_without_users: BTreeSet<String>,
+    pub server_ids: Vec<String>,
+    /// The position in the log of deletions that an engine must reach.
+    #[serde(skip)]
+    pub(crate) position: u64,
     #[serde(skip)]
     pub(crate) erasures: Vec<DeletedBlock>,
 }
@@ -128,7 +134,10 @@ impl Prompts {
             former_nodes: self.node.consensus.view().unerased_members().to_vec(),
             blocks: 0,
             uncounted_nodes: Vec::new(),
-            engines_without_users: BTreeSet::new(),
+            confirmed_engines: 0,
+            uncovered_engines: Vec::new(),
+            server_ids: Vec::new(),
+            position: committed.position,
             erasures: second.erasures.iter().map(Into::into).collect(),
         })
     }

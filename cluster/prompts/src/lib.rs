@@ -1,4 +1,5 @@
-//! What the cluster does with whole prompts: it explains their misses, retains them, and erases those of one user.
+//! What the cluster does with whole prompts: it explains their misses, retains them, erases those of one user, and knows the
+//! engines that compute them.
 //!
 //! A node cannot tell alone why a prompt missed, since the prompt may have been stored through any other. So each node reports its lookups
 //! and stores, as hashes, to two *observers*, which keep the history and respond with the reasons.
@@ -22,7 +23,7 @@ mod retain;
 mod ticket;
 mod users;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -33,11 +34,17 @@ use tokio::sync::{Notify, broadcast, watch};
 use ultrakv_actors::clock::Clock;
 use ultrakv_actors::{CacheHandle, Domain, DomainTag, Entropy};
 use ultrakv_cache::BlockKey;
+use ultrakv_cluster_protocol::metadata::UserErasures;
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_cluster_transport::peer::Callers;
-use ultrakv_wire::NodeId;
+use ultrakv_wire::{BootId, NodeId};
 
+pub use self::coverage::{UncoveredEngine, UncoveredReason};
 pub use self::curve::CurvePoint;
+pub use self::engines::{
+    EngineCursor, EngineReport, EngineState, EngineStatus, EngineTokens, ErasedSalts,
+    RefusedEngine, SILENT_MS,
+};
 pub use self::erase::{EraseError, ErasureReport};
 pub use self::erased::Erased;
 pub use self::listing::{RetainedList, RetainedRow};
@@ -67,11 +74,14 @@ pub trait LocalView: Send + Sync {
 #[expect(missing_docs, reason = "the types say it")]
 pub struct NodeParts {
     pub me: NodeId,
+    pub boot: BootId,
     pub consensus: Consensus,
     pub cache: CacheHandle,
     pub callers: Callers,
     pub local: Arc<dyn LocalView>,
     pub erased: Arc<Erased>,
+    /// The erasures of a standalone node's earlier runs; `None` for a member.
+    pub earlier_erasures: Option<UserErasures>,
     pub clock: Clock,
     pub entropy: Entropy,
 }
@@ -88,7 +98,7 @@ pub struct Prompts {
     urgent: Notify,
     /// Empty until this node gets a report.
     observer: Mutex<Option<observer::Observer>>,
-    engine_sizes: Mutex<engines::EngineSizes>,
+    engines: engines::Engines,
     ledger: Mutex<miss::Ledger>,
     /// The requests of this node's gateway that have a ticket, by its number.
     awaited: Mutex<BTreeMap<u64, watch::Sender<PromptOutcome>>>,
@@ -103,8 +113,6 @@ pub struct Prompts {
     /// Held while a chain is copied and offered. One at a time, so that the receiver has little time to evict it.
     copying: tokio::sync::Mutex<()>,
     pending_erasures: users::PendingErasures,
-    /// The engines that have used this node for blocks of no user.
-    engines_without_users: Mutex<VecDeque<String>>,
     traces: broadcast::Sender<PromptLookup>,
 }
 
@@ -113,15 +121,14 @@ impl Prompts {
     #[must_use]
     pub fn new(node: NodeParts) -> Arc<Self> {
         Arc::new(Self {
+            engines: engines::Engines::new(node.clock.now()),
             node,
             runtime: tokio::runtime::Handle::current(),
             upgrades_salts: AtomicBool::new(false),
             explains: AtomicBool::new(false),
-            engines_without_users: Mutex::default(),
             queue: Mutex::default(),
             urgent: Notify::new(),
             observer: Mutex::default(),
-            engine_sizes: Mutex::default(),
             ledger: Mutex::default(),
             awaited: Mutex::default(),
             wants_models: AtomicBool::new(false),
@@ -144,6 +151,7 @@ impl Prompts {
     pub async fn run(self: Arc<Self>) -> ! {
         tokio::select! {
             never = self.send_reports() => never,
+            never = self.share_engine_sizes() => never,
             never = self.expire_retained() => never,
             never = self.move_retained() => never,
         }

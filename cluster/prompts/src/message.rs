@@ -15,6 +15,7 @@ use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
 use crate::Prompts;
+use crate::engines::Confirmation;
 use crate::miss::Miss;
 use crate::report::Batch;
 use crate::retain::ChainPart;
@@ -56,8 +57,10 @@ pub(crate) enum Request {
     Renew(Vec<Key>),
     /// Collects what these erasures did.
     Coverage(Vec<DeletedBlock>),
-    /// An engine's number, and the bytes of its own cache. A node of an earlier release does not understand this.
+    /// A number for the sender, and the bytes of the caches of its engines.
     EngineSize(u64, u64),
+    /// Has the engines apply the log of deletions up to this position. A node of 0.3.0 does not understand this.
+    Engines(u64),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,6 +75,8 @@ pub(crate) enum Response {
     RetainedPrefix(RetainedPrefix),
     /// The number of erased blocks, and the engines whose blocks have no user.
     Coverage(usize, Vec<String>),
+    /// Whether the node has run long enough to know all its engines, and those that it knows.
+    Engines(bool, Vec<Confirmation>),
 }
 
 fn encode(payload: &impl Serialize) -> Bytes {
@@ -151,11 +156,12 @@ impl Prompts {
                 return Some(Response::Changed(0));
             }
             Request::Coverage(erasures) => return Some(self.coverage_here(&erasures)),
-            Request::EngineSize(engine, bytes) => {
+            Request::EngineSize(sender, bytes) => {
                 let now = self.node.clock.now();
-                self.engine_sizes.lock().record(engine, bytes, now);
+                self.engines.sizes.lock().record(sender, bytes, now);
                 return Some(Response::Changed(0));
             }
+            Request::Engines(position) => return Some(self.confirm_here(position).await),
             Request::Pin(id) => {
                 let chains = self.node.cache.pin_retained(id);
                 return Some(self.changed(id, Request::Pin(id), chains));

@@ -51,8 +51,9 @@ pub use state::State;
 pub use view::View;
 
 pub use self::deletion_log::{
-    ABSENCE_MAX_DAYS, Backlog, Cursor, DiskState, ErasureCommands, ErasureMark, IN_MEMORY_SUFFIX,
-    KeyPrefix, MemberStores, RevokedTokens, Since, StoreKind, UserErasures, key_prefix, user_of,
+    ABSENCE_MAX_DAYS, After, Backlog, Cursor, DiskState, ErasureCommands, ErasureMark,
+    IN_MEMORY_SUFFIX, KeyPrefix, MemberStores, RevokedTokens, Since, StoreKind, UserErasures,
+    key_prefix, user_of,
 };
 pub use self::salts::unnamed_salt;
 

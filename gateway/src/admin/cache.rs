@@ -4,6 +4,7 @@
 //! Clearing affects only the caller's service.
 
 pub(super) mod clear;
+mod cluster;
 mod erase;
 mod response;
 mod settings;
@@ -11,12 +12,15 @@ mod settings;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use serde::Deserialize;
 use ultrakv_gateway_core::auth::Caller;
+use ultrakv_gateway_core::extract::Params;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::stats::StatsSnapshot;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use self::cluster::ClusterStats;
 pub(crate) use self::response::{CheckResponse, health_label};
 use self::response::{HealthResponse, ShortHealth, StatsResponse};
 use self::settings::SettingsResponse;
@@ -39,16 +43,24 @@ pub(crate) fn cache() -> OpenApiRouter<AppState> {
         .routes(routes!(self_test::test))
 }
 
+#[derive(Deserialize)]
+struct StatsQuery {
+    #[serde(default)]
+    cluster: bool,
+}
+
 /// Returns cache and inference statistics.
 #[utoipa::path(
     get,
     path = "/api/v1/kv-cache/stats",
     tag = "cache",
+    params(("cluster" = Option<bool>, Query, description = "Adds `cluster`, for which every node is asked.")),
     responses((status = 200, description = "Statistics since the node started.", body = StatsResponse)),
 )]
 async fn stats(
     State(state): State<AppState>,
     caller: Caller,
+    Params(query): Params<StatsQuery>,
 ) -> Result<Json<StatsResponse>, Problem> {
     let node_stats = StatsSnapshot::gather(&state.stats).await;
     if node_stats.shards.is_none() {
@@ -60,7 +72,7 @@ async fn stats(
     let service = state.processor.services().stats(&caller.service).await;
     let settings = SettingsResponse::of(&state, &caller.service);
     let gpus = state.cluster.cache().gpu_report().devices;
-    let mut models = state.cluster.admin().model_lookups();
+    let mut models = state.cluster.admin().model_savings();
     models.retain(|model| model.service == caller.service);
     let mut response = StatsResponse::new(&node_stats, gpus, service, settings, models);
     response.misses = state.cluster.prompts().miss_counts();
@@ -69,6 +81,9 @@ async fn stats(
         .retain(|count| count.service == caller.service);
     if let Some(history) = state.history.read().await {
         response.recent = history::periods(&history);
+    }
+    if query.cluster {
+        response.cluster = Some(ClusterStats::gather(&state, &caller).await);
     }
     Ok(Json(response))
 }

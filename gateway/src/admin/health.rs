@@ -231,7 +231,9 @@ async fn metrics(State(state): State<AppState>, _caller: Caller) -> impl IntoRes
     let recorded = state.recorded.render();
     let gpus = state.cluster.cache().gpu_report();
     let business = telemetry::services::stats(&state.stats).await;
-    let text = telemetry::render(&recorded, &stats, &business, &gpus, &state.certificates);
+    let models = state.cluster.admin().model_savings();
+    let certificates = &state.certificates;
+    let text = telemetry::render(&recorded, &stats, &business, &models, &gpus, certificates);
     ([(header::CONTENT_TYPE, telemetry::TEXT_FORMAT)], text)
 }
 

@@ -1,6 +1,7 @@
 //! The read-only route that gathers the statistics and the diagnosis of the whole cluster.
 
 mod cluster_checks;
+mod engine_checks;
 mod gpu_checks;
 mod loss_checks;
 mod member_checks;
@@ -8,6 +9,7 @@ mod node_checks;
 mod redis_checks;
 mod sample;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,10 +19,9 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::join_all;
 use serde::Serialize;
-use ultrakv_cluster::prompt::MissCount;
+use ultrakv_cluster::prompt::{EngineState, EngineStatus, MissCount};
 use ultrakv_cluster::transport::mesh::StatsReporter;
-use ultrakv_cluster::{ClusterHandle, ClusterStatus, NodeId};
-use ultrakv_gateway_business::task::Tasks;
+use ultrakv_cluster::{ClusterHandle, ClusterStatus, ModelSavings, NodeId};
 use ultrakv_gateway_core::auth::Caller;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -47,9 +48,8 @@ const COUNT_TIME: Duration = Duration::from_millis(500);
 /// The state of the overview route. It owns the reporter, so other nodes get statistics for as long as the admin listener is open.
 #[derive(Clone)]
 struct Sources {
-    cluster: ClusterHandle,
-    tasks: Tasks,
-    reporter: Arc<StatsReporter>,
+    state: AppState,
+    _reporter: Arc<StatsReporter>,
 }
 
 /// The overview, and the recent traffic of the nodes that reported it.
@@ -63,17 +63,14 @@ struct OverviewResponse {
 
 /// Returns the overview route. From this call on, the node also reports its statistics to other nodes.
 pub(crate) fn router(state: &AppState) -> OpenApiRouter<AppState> {
-    let cluster = state.cluster.clone();
-    let tasks = state.tasks.clone();
-    let state = state.clone();
-    let reporter: Arc<StatsReporter> = Arc::new(move || report(state.clone()).boxed());
-    cluster.admin().serve_stats(Arc::downgrade(&reporter));
+    let reported = state.clone();
+    let reporter: Arc<StatsReporter> = Arc::new(move || report(reported.clone()).boxed());
+    state.cluster.admin().serve_stats(Arc::downgrade(&reporter));
     OpenApiRouter::<Sources>::new()
         .routes(routes!(overview))
         .with_state(Sources {
-            cluster,
-            tasks,
-            reporter,
+            state: state.clone(),
+            _reporter: reporter,
         })
 }
 
@@ -90,11 +87,33 @@ async fn report(state: AppState) -> Bytes {
 /// A node that does not report within three seconds has null `stats`. Counters run from a node's start. `recent` summarises the
 /// last 15 minutes and the last hour, and `history` has that hour in steps of 30 seconds, newest first.
 #[utoipa::path(get, path = "/v1/overview", tag = "metrics",
-    responses((status = 200, description = "Nodes, tiers, services, jobs and findings.", body = Object)))]
+    responses((status = 200, description = "Savings, engines, nodes, tiers, services, jobs and findings.", body = Object)))]
 async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<OverviewResponse> {
-    let status = sources.cluster.admin().status();
-    let (ids, mut nodes): (Vec<_>, Vec<_>) = nodes(&sources.cluster, &status).into_iter().unzip();
-    let reports = join_all(ids.into_iter().map(|id| stats_of(&sources, id))).await;
+    let state = &sources.state;
+    let (mut overview, history) = gather(state).await;
+    let deadline = state.clock.deadline(COUNT_TIME);
+    join_all(overview.activity.iter_mut().map(|service| async move {
+        let totals = state.tasks.totals(&service.name, deadline).await.ok();
+        service.tasks = totals.map(|(open, ended)| TaskCounts {
+            open,
+            completed: ended.completed,
+            failed: ended.failed,
+        });
+    }))
+    .await;
+    Json(OverviewResponse {
+        overview,
+        recent: history::periods(&history),
+        history,
+    })
+}
+
+/// The overview without the counts of tasks, and the sum of the nodes' histories.
+pub(super) async fn gather(state: &AppState) -> (Overview, History) {
+    let cluster = &state.cluster;
+    let status = cluster.admin().status();
+    let (ids, mut nodes): (Vec<_>, Vec<_>) = nodes(cluster, &status).into_iter().unzip();
+    let reports = join_all(ids.into_iter().map(|id| stats_of(state, id))).await;
     let mut stalled = Vec::new();
     for (node, report) in nodes.iter_mut().zip(reports) {
         if report.as_ref().is_some_and(|json| json.is_empty()) {
@@ -105,7 +124,8 @@ async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<Overv
     let history = take_histories(&mut nodes);
     let mut overview = Overview {
         cluster: status.cluster.clone(),
-        jobs: sources.cluster.admin().jobs(),
+        engines: take_engines(&mut nodes),
+        jobs: cluster.admin().jobs(),
         findings: cluster_checks::findings(&status, &nodes, &stalled),
         ..Overview::default()
     };
@@ -114,28 +134,31 @@ async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<Overv
             add(&mut overview, &node.label, stats);
         }
     }
+    overview.nodes = nodes;
+    overview.models = ModelSavings::ranked(&overview.models);
     overview.misses = MissCount::ranked(std::mem::take(&mut overview.misses));
-    overview.findings.extend(cluster_checks::capacity(&nodes));
-    overview
-        .findings
-        .extend(member_checks::findings(&sources.cluster));
-    let tasks = &sources.tasks;
-    let deadline = sources.cluster.clock().deadline(COUNT_TIME);
-    join_all(overview.activity.iter_mut().map(|service| async move {
-        let totals = tasks.totals(&service.name, deadline).await.ok();
-        service.tasks = totals.map(|(open, ended)| TaskCounts {
-            open,
-            completed: ended.completed,
-            failed: ended.failed,
-        });
-    }))
-    .await;
+    let mut findings = engine_checks::findings(&overview);
+    findings.extend(cluster_checks::capacity(&overview.nodes));
+    findings.extend(member_checks::findings(cluster));
+    overview.findings.extend(findings);
     overview.findings.sort_by_key(|finding| !finding.is_problem);
-    Json(OverviewResponse {
-        overview: Overview { nodes, ..overview },
-        recent: history::periods(&history),
-        history,
-    })
+    (overview, history)
+}
+
+/// Moves the nodes' engines into one list. An engine that has changed nodes counts with its last report.
+fn take_engines(nodes: &mut [NodeOverview]) -> Vec<EngineStatus> {
+    let stats = nodes.iter_mut().filter_map(|node| node.stats.as_mut());
+    let mut all = Vec::from_iter(stats.flat_map(|stats| std::mem::take(&mut stats.engines)));
+    all.sort_by_key(|engine| engine.last_seen_ms);
+    let mut latest = BTreeMap::new();
+    for engine in all {
+        let key = (engine.report.name.clone(), engine.report.id.clone());
+        latest.entry(key).or_insert(engine);
+    }
+    let engines = latest.into_values();
+    engines
+        .filter(|it| it.state != EngineState::Stopped)
+        .collect()
 }
 
 /// Moves the nodes' histories into their sum, so that the response holds one whatever the size of the cluster.
@@ -151,10 +174,10 @@ fn take_histories(nodes: &mut [NodeOverview]) -> History {
 }
 
 /// Returns a node's statistics as JSON: empty if its shards do not respond, and `None` if the node itself does not.
-async fn stats_of(sources: &Sources, node: NodeId) -> Option<Bytes> {
-    let cluster = &sources.cluster;
+async fn stats_of(state: &AppState, node: NodeId) -> Option<Bytes> {
+    let cluster = &state.cluster;
     if node == cluster.node_id() {
-        return Some((sources.reporter)().await);
+        return Some(report(state.clone()).boxed().await);
     }
     let deadline = cluster.clock().deadline(GATHER_TIME);
     cluster.admin().stats_of(node, deadline).await.ok()
@@ -202,6 +225,7 @@ fn nodes(cluster: &ClusterHandle, status: &ClusterStatus) -> Vec<(NodeId, NodeOv
 
 /// Adds a node's tiers, services, model servers and findings to the cluster's.
 fn add(overview: &mut Overview, label: &str, stats: &NodeStats) {
+    overview.models.extend_from_slice(&stats.models);
     overview.misses.extend_from_slice(&stats.misses);
     if overview.curve.is_empty() {
         overview.curve.clone_from(&stats.curve);

@@ -1,5 +1,8 @@
 //! The counters that the history records. Their names are part of the format between nodes, and the console's script reads them.
 
+use std::time::Duration;
+
+use ultrakv_base::to_millis;
 use ultrakv_gateway_inference::stats::StatsSources;
 
 use super::steps::Counts;
@@ -10,6 +13,7 @@ pub(super) const ENGINE_SUCCESSES: &str = "engine_successes";
 pub(super) const ENGINE_FAILURES: &str = "engine_failures";
 pub(super) const ENGINE_HIT_TOKENS: &str = "engine_hit_tokens";
 pub(super) const ENGINE_MISSED_TOKENS: &str = "engine_missed_tokens";
+pub(super) const SAVED_GPU_MS: &str = "saved_gpu_ms";
 pub(super) const REQUEST_FAILURES: &str = "request_failures";
 pub(super) const REUSED_TOKENS: &str = "reused_tokens";
 pub(super) const COMPUTED_TOKENS: &str = "computed_tokens";
@@ -70,9 +74,11 @@ fn add_buckets(counts: &mut Counts, family: &str, histogram: &Histogram) {
 }
 
 fn add_engines(counts: &mut Counts, sources: &StatsSources, metrics: &str) {
-    for model in sources.cluster.admin().model_lookups() {
+    for model in sources.cluster.admin().model_savings() {
         add(counts, ENGINE_HIT_TOKENS.to_owned(), model.hit_tokens);
         add(counts, ENGINE_MISSED_TOKENS.to_owned(), model.missed_tokens);
+        let saved = Duration::try_from_secs_f64(model.saved_gpu_seconds).unwrap_or(Duration::MAX);
+        add(counts, SAVED_GPU_MS.to_owned(), to_millis(saved));
     }
     for sample in recorded::samples(metrics, "ultrakv_binary_requests_total") {
         let name = match (sample.label("code"), sample.label("operation")) {

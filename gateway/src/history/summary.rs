@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 use ultrakv_base::to_u64;
+use ultrakv_gateway_inference::stats::float;
 
 use super::counts;
 use super::steps::{History, STEP_MS, STEPS_MAX};
@@ -14,6 +15,8 @@ pub(crate) const HEADLINE_STEPS: usize = 31;
 pub(crate) struct Period {
     /// The window's length. The figures also include the step in progress.
     window_s: u64,
+    /// The engines' estimate of the time that computing the tokens which they loaded would have taken.
+    saved_gpu_seconds: f64,
     engines: Traffic,
     inference: Traffic,
     services: Traffic,
@@ -39,7 +42,7 @@ struct Traffic {
 enum State {
     Idle,
     Working,
-    /// Engines looked up tokens and found none.
+    /// Engines computed tokens, and loaded none.
     NoHits,
     /// More than one in a hundred failed.
     Degraded,
@@ -78,6 +81,7 @@ impl Period {
         }
         Self {
             window_s: (to_u64(steps) - 1) * STEP_MS / 1_000,
+            saved_gpu_seconds: float(history.sum(counts::SAVED_GPU_MS, steps)) / 1_000.0,
             engines,
             inference: traffic(
                 counts::REQUEST_LATENCY,

@@ -33,7 +33,7 @@ enum Kind {
     Untyped,
 }
 
-/// The labels of one sample. The values are few and never come from clients, and the names need no escaping.
+/// The labels of one sample. The names need no escaping.
 pub(crate) type Labels<'a> = &'a [(&'a str, &'a str)];
 
 impl Exposition {

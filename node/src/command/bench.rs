@@ -23,6 +23,8 @@ const PROMPT_BYTES_MAX: u32 = 2 << 30;
 
 #[derive(Serialize)]
 struct Report {
+    /// The prompts that were stored.
+    prompts: usize,
     block_bytes: u32,
     blocks_per_prompt: u32,
     /// The transport to each node that took blocks, by its address.
@@ -77,7 +79,18 @@ pub(super) fn run(arguments: &BenchArguments) -> Result<(), Failure> {
     let mut samples = Samples::default();
     for _ in 0..arguments.prompts {
         prompt.renew()?;
-        cluster.measure(&mut prompt, &mut samples)?;
+        let (_, target) = cluster.seed.locate(&prompt)?;
+        if !arguments.evict && !cluster.connection(&target)?.has_space_for(&prompt) {
+            break;
+        }
+        cluster.measure(&mut prompt, &target, &mut samples)?;
+    }
+    if samples.lookups.is_empty() {
+        let message = "a prompt does not fit the node's free memory, and would evict others";
+        let hint = "lower --tokens, wait a minute after an earlier run, or pass --evict";
+        return Err(Failure::new(Status::Failed, message)
+            .code("bench_node_full")
+            .hint(hint));
     }
     if samples.loads.is_empty() {
         let failure = Failure::new(Status::Failed, "the cache kept none of the blocks");
@@ -93,6 +106,7 @@ pub(super) fn run(arguments: &BenchArguments) -> Result<(), Failure> {
         }
     };
     let report = Report {
+        prompts: samples.lookups.len(),
         block_bytes,
         blocks_per_prompt: blocks,
         nodes: cluster.members.values().map(Connection::describe).collect(),
@@ -101,7 +115,7 @@ pub(super) fn run(arguments: &BenchArguments) -> Result<(), Failure> {
         store: rate(samples.stores),
         load: rate(samples.loads),
     };
-    output::result(client.output, &report, || print(&report, arguments.prompts))
+    output::result(client.output, &report, || print(&report))
 }
 
 fn block_bytes(arguments: &BenchArguments, blocks: u32) -> Result<u32, Failure> {
@@ -111,10 +125,13 @@ fn block_bytes(arguments: &BenchArguments, blocks: u32) -> Result<u32, Failure> 
             Some(_) => failure,
             None => failure.hint("give --token-bytes instead of --model"),
         });
-        let shape = found?.shape;
-        // Keys and values, of two bytes each.
-        let factors = [shape.layers, shape.kv_heads, shape.head_size, 2, 2];
-        token_bytes = factors.into_iter().map(u64::from).product();
+        let found = found?;
+        token_bytes = found
+            .shape
+            .token_bytes(arguments.dtype.unwrap_or(found.dtype));
+        if let Some(warning) = found.warning() {
+            output::message(&warning.message);
+        }
     }
     let bytes = u32::try_from(token_bytes * u64::from(BLOCK_TOKENS)).ok();
     bytes
@@ -160,10 +177,14 @@ impl Cluster<'_> {
         })
     }
 
-    fn measure(&mut self, prompt: &mut Prompt, samples: &mut Samples) -> Result<(), Failure> {
+    fn measure(
+        &mut self,
+        prompt: &mut Prompt,
+        target: &Member,
+        samples: &mut Samples,
+    ) -> Result<(), Failure> {
         let clock = Clock::machine();
-        let (_, target) = self.seed.locate(prompt)?;
-        let connection = self.connection(&target)?;
+        let connection = self.connection(target)?;
         connection.register(prompt)?;
         let watch = clock.stopwatch();
         let stored = connection.store(prompt)?;
@@ -193,7 +214,8 @@ fn median(mut samples: Vec<f64>) -> f64 {
     samples.get(samples.len() / 2).copied().unwrap_or(0.0)
 }
 
-fn print(report: &Report, prompts: u16) -> Result<(), Failure> {
+fn print(report: &Report) -> Result<(), Failure> {
+    let prompts = report.prompts;
     let blocks = report.blocks_per_prompt;
     let size = format::bytes(report.block_bytes.into());
     output::data(&format!(

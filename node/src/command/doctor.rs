@@ -12,8 +12,9 @@ use crate::exit::{Failure, Status};
 use crate::output;
 
 /// The checks, in the order in which they are printed.
-const CHECKS: [&str; 9] = [
+const CHECKS: [&str; 10] = [
     "caching",
+    "engines",
     "memory",
     "hits",
     "gpu",

@@ -5,11 +5,11 @@ mod dashboard;
 mod rates;
 mod screen;
 
-use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _, Write as _};
 
 use serde_json::json;
-use ultrakv_cluster::prompt::MissCount;
+use ultrakv_cluster::ModelSavings;
+use ultrakv_cluster::prompt::{EngineState, MissCount};
 use ultrakv_gateway::overview::{Finding, NodeOverview, Overview, TierUsage};
 
 use self::rates::Rates;
@@ -113,6 +113,9 @@ fn sample(earlier: &Overview, overview: &Overview, arguments: &MonitorArguments)
         for cells in model_cells(overview) {
             lines.push(format!("  model {}", cells.join(" | ")));
         }
+        for cells in engine_cells(overview) {
+            lines.push(format!("  engine {}", cells.join(" | ")));
+        }
         for cells in miss_cells(&overview.misses) {
             lines.push(format!("  missed {}", cells.join(" | ")));
         }
@@ -144,23 +147,62 @@ fn sample(earlier: &Overview, overview: &Overview, arguments: &MonitorArguments)
     lines.join("\n")
 }
 
-/// The hit and missed tokens of each model, summed over the nodes.
-fn model_cells(overview: &Overview) -> Vec<[String; 5]> {
-    let mut sums = BTreeMap::<_, (u64, u64)>::new();
-    let stats = overview.nodes.iter().filter_map(|node| node.stats.as_ref());
-    for row in stats.flat_map(|stats| &stats.models) {
-        let (hit, missed) = sums.entry((&row.model, &row.service)).or_default();
-        *hit = hit.saturating_add(row.hit_tokens);
-        *missed = missed.saturating_add(row.missed_tokens);
+/// The share of a model's tokens that were loaded, of those that were loaded or computed.
+pub(super) fn hit_rate(row: &ModelSavings) -> String {
+    match row.hit_tokens.saturating_add(row.missed_tokens) {
+        0 => "-".to_owned(),
+        all => format::share(float(row.hit_tokens) / float(all)),
     }
-    let cells = sums.into_iter().map(|((model, service), (hit, missed))| {
-        let share = float(hit) / float(hit.saturating_add(missed).max(1));
+}
+
+/// The estimate of a model's saved GPU seconds.
+pub(super) fn gpu_seconds(row: &ModelSavings) -> String {
+    let seconds = row.known_gpu_seconds();
+    seconds.map_or_else(|| "-".to_owned(), |seconds| format!("~{seconds:.1}"))
+}
+
+/// What the cache has saved each service and model.
+fn model_cells(overview: &Overview) -> Vec<[String; 5]> {
+    let cells = overview.models.iter().map(|row| {
         [
-            model.clone(),
-            service.clone(),
-            format!("hits {}", format::share(share)),
-            format!("{} tokens hit", format::count(hit)),
-            format!("{} missed", format::count(missed)),
+            row.model.clone(),
+            row.service.clone(),
+            format!("GPU seconds saved {}", gpu_seconds(row)),
+            format!("hits {}", hit_rate(row)),
+            format!(
+                "{} tokens loaded, {} computed",
+                format::count(row.hit_tokens),
+                format::count(row.missed_tokens)
+            ),
+        ]
+    });
+    cells.collect()
+}
+
+/// Each engine's name, state, model, tokens and set-up.
+fn engine_cells(overview: &Overview) -> Vec<[String; 5]> {
+    let cells = overview.engines.iter().map(|engine| {
+        let report = &engine.report;
+        let state = match engine.state {
+            EngineState::Up => "up",
+            EngineState::Silent | EngineState::Stopped => "silent",
+        };
+        [
+            report.name.clone(),
+            format!("{state}, seen {} s ago", engine.last_seen_ms / 1_000),
+            report.model.clone(),
+            format!(
+                "{} tokens loaded, {} saved",
+                format::count(report.tokens.loaded),
+                format::count(report.tokens.saved)
+            ),
+            format!(
+                "{}, client {}, ranks {}, {}",
+                report.version,
+                report.client_version,
+                report.ranks,
+                report.transport.as_deref().unwrap_or("no transfer yet")
+            ),
         ]
     });
     cells.collect()
@@ -279,7 +321,7 @@ fn usage(used_bytes: u64, limit_bytes: u64) -> String {
     )
 }
 
-fn tiers(tiers: &[TierUsage]) -> String {
+pub(super) fn tiers(tiers: &[TierUsage]) -> String {
     let tier =
         |tier: &TierUsage| format!("{} {}", tier.name, usage(tier.used_bytes, tier.limit_bytes));
     tiers.iter().map(tier).collect::<Vec<_>>().join(", ")

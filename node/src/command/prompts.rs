@@ -42,7 +42,7 @@ pub(super) async fn run(command: &PromptsCommand) -> Result<(), Failure> {
         PromptsCommand::Erase(arguments) => {
             let client = stats::client(&arguments.client)?;
             let body = json!({"cache_salt": arguments.cache_salt});
-            let response = client
+            let response: Value = client
                 .post("/api/v1/kv-cache/erase", &body)
                 .await?
                 .into_result()?;
@@ -50,6 +50,17 @@ pub(super) async fn run(command: &PromptsCommand) -> Result<(), Failure> {
                 Value::get(&response, "blocks").zip(Value::get(&response, "entries"))
             {
                 output::message(&format!("found {blocks} blocks and {entries} entries"));
+            }
+            for uncovered in response["uncovered_engines"]
+                .as_array()
+                .into_iter()
+                .flatten()
+            {
+                let [engine, reason, detail] = ["engine", "reason", "detail"]
+                    .map(|it| uncovered[it].as_str().unwrap_or_default());
+                output::message(&one_line(&format!(
+                    "not covered[{reason}]: {engine}: {detail}"
+                )));
             }
             if let Some(warning) = Value::get(&response, "warning").and_then(Value::as_str) {
                 output::message(&one_line(warning));

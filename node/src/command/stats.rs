@@ -1,11 +1,11 @@
-//! `ultrakv stats`: prints the recent traffic of a running node, and its statistics since it started.
+//! `ultrakv stats`: prints what the cluster saves, and one node's statistics since it started.
 
-mod recent;
+mod cluster;
 
+use serde::Deserialize as _;
 use serde_json::Value;
-use ultrakv_cluster::prompt::MissCount;
 
-use super::monitor::{float, miss_cells};
+use self::cluster::ClusterStats;
 use crate::args::{ClientArguments, StatsArguments};
 use crate::client::{NodeClient, read_token};
 use crate::exit::{Failure, Status};
@@ -22,9 +22,8 @@ enum Unit {
     Text,
 }
 
-/// The label, JSON pointer and unit of each statistic: first the documented ones, in the documentation's order, then the additional
-/// ones.
-const STATS: &[(&str, &str, Unit)] = &[
+/// The label, JSON pointer and unit of each statistic of the inference routes, the documented ones first.
+const INFERENCE_STATS: &[(&str, &str, Unit)] = &[
     ("total requests", "/total_requests", Unit::Count),
     ("cached requests", "/cached_requests", Unit::Count),
     ("inference hit rate", "/hit_rate", Unit::Share),
@@ -59,6 +58,9 @@ const STATS: &[(&str, &str, Unit)] = &[
         "/process/generations_queued",
         Unit::Count,
     ),
+];
+
+const CACHE_STATS: &[(&str, &str, Unit)] = &[
     ("blocks", "/cache/blocks", Unit::Count),
     ("tokens cached", "/cache/tokens", Unit::Count),
     ("entries", "/cache/entries", Unit::Count),
@@ -95,69 +97,34 @@ pub(super) fn client(arguments: &ClientArguments) -> Result<NodeClient, Failure>
 /// Requests the stats and prints them.
 pub(super) async fn run(stats: &StatsArguments) -> Result<(), Failure> {
     let arguments = &stats.client;
-    let response = client(arguments)?.get("/api/v1/kv-cache/stats").await?;
+    let response = client(arguments)?
+        .get("/api/v1/kv-cache/stats?cluster=true")
+        .await?;
     if !response.status.is_success() {
         let message = format!("{}: returned {}", arguments.url, response.status);
         return Err(Failure::new(Status::Failed, message));
     }
     output::result(stats.json.or(arguments.output), &response.body, || {
-        recent::print(&response.body)?;
-        output::print_number_table(&["since the start", ""], &rows(&response.body))?;
-        let misses = response.body.get("misses").cloned().unwrap_or_default();
-        let misses: Vec<MissCount> = serde_json::from_value(misses).unwrap_or_default();
-        if misses.is_empty() {
-            return Ok(());
+        // A node of 0.3.0 knows only itself.
+        if let Ok(cluster) = ClusterStats::deserialize(&response.body["cluster"]) {
+            cluster.print()?;
         }
-        let rows = miss_cells(&misses).into_iter().map(Vec::from);
-        output::data("")?;
-        output::print_records(
-            &[
-                "model",
-                "service",
-                "reason",
-                "missed tokens",
-                "what to change",
-            ],
-            &Vec::from_iter(rows),
-            usize::MAX,
-        )
+        output::print_number_table(&["this node, since its start", ""], &rows(&response.body))
     })
 }
 
 fn rows(body: &Value) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
-    let models = body.get("models").and_then(Value::as_array);
-    for model in models.into_iter().flatten() {
-        rows.extend(model_rows(model));
+    if body["total_requests"] != 0 {
+        rows.extend(rows_of(body, "", INFERENCE_STATS));
     }
-    rows.extend(rows_of(body, "", STATS));
+    rows.extend(rows_of(body, "", CACHE_STATS));
     let gpus = body.get("gpus").and_then(Value::as_array);
     for gpu in gpus.into_iter().flatten() {
         let prefix = format!("GPU {} ", gpu.get("ordinal").unwrap_or(&Value::Null));
         rows.extend(rows_of(gpu, &prefix, GPU_STATS));
     }
     rows
-}
-
-/// The rows of a model that engines look up.
-fn model_rows(model: &Value) -> [Vec<String>; 3] {
-    let name = model["model"].as_str().unwrap_or_default();
-    let hit = model["hit_tokens"].as_u64().unwrap_or_default();
-    let missed = model["missed_tokens"].as_u64().unwrap_or_default();
-    let hit_rate = hit_share(hit, missed).unwrap_or_else(|| "-".to_owned());
-    [
-        vec![format!("{name}: hit rate"), hit_rate],
-        vec![format!("{name}: hit tokens"), format::count(hit)],
-        vec![format!("{name}: missed tokens"), format::count(missed)],
-    ]
-}
-
-/// Formats the share of tokens that hit. Returns `None` if no token was looked up.
-fn hit_share(hit: u64, missed: u64) -> Option<String> {
-    match hit.saturating_add(missed) {
-        0 => None,
-        all => Some(format::share(float(hit) / float(all))),
-    }
 }
 
 fn rows_of(body: &Value, prefix: &str, stats: &[(&str, &str, Unit)]) -> Vec<Vec<String>> {
@@ -209,11 +176,8 @@ mod tests {
     }
 
     #[test]
-    fn each_model_has_the_hit_rate_of_its_engines() {
-        let used = json!({"model": "used", "hit_tokens": 300, "missed_tokens": 900});
-        let unused = json!({"model": "unused", "hit_tokens": 0, "missed_tokens": 0});
-        let rows = rows(&json!({"models": [used, unused], "hit_rate": 0.0}));
-        assert_eq!(rows[0], ["used: hit rate", "25.0 %"]);
-        assert_eq!(rows[3], ["unused: hit rate", "-"]);
+    fn a_node_without_inference_requests_shows_none_of_their_rows() {
+        let body = json!({"total_requests": 0, "hit_rate": 0.0, "cache": {"blocks": 7}});
+        assert_eq!(rows(&body), [["blocks", "7"]]);
     }
 }

@@ -10,7 +10,7 @@ import math
 from time import monotonic
 
 from ._messages import Names
-from ._names import Division, Name, chains_by_range, parts_within
+from ._names import Division, Name, Site, chains_by_range, parts_within
 
 _ADAPTERS_MAX = 4096
 # Most fleets have one parallel size, so only a sample of the lookups searches all other
@@ -30,6 +30,8 @@ class Catalog:
         self.own: Division | None = None
         # The node at which workers without a local one agree where to store.
         self.via: str | None = None
+        # How each worker reaches the cluster, once all have reported.
+        self.sites: list[Site] = []
         self._others: list[Division] = []
         self._useful_until: dict[Division, float] = {}
         self._search_at = -math.inf
@@ -52,6 +54,7 @@ class Catalog:
         parts_max = min(report.site.parts_max for report in reports)
         all_heads = [report.naming.heads for report in reports if report.naming]
         self.via = reports[0].node
+        self.sites = [report.site for report in reports]
         self.own = Division(None, parts_within(together, parts_max))
         divisions = {
             Division(ranges, parts)

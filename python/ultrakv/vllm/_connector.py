@@ -20,6 +20,7 @@ from . import _access, _hooks, _release
 from ._breaker import outage_breaker
 from ._components import Components, OfferedState
 from ._config import Options, preferred_layout
+from ._description import other_connectors
 from ._messages import Report, Step
 from ._names import Name, Scope
 from ._pages import shared_allocations
@@ -57,6 +58,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         # children copies.
         for connector in _hooks.callers(lambda it: isinstance(it, KVConnectorBase_V1)):
             connector._vllm_config.kv_transfer_config.kv_load_failure_policy = "recompute"
+            self._outer_config = connector._vllm_config
         self._options = Options.parse(vllm_config.kv_transfer_config.kv_connector_extra_config)
         _release.check_parallelism(vllm_config)
         self._components = Components(vllm_config, kv_cache_config)
@@ -236,6 +238,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._client.end_holds,
             outage_breaker(scheduler, self._options),
             self._counters,
+            other_connectors(self._outer_config),
         )
         # vLLM collects events only in its steps, and blocks are also removed while it is idle.
         self._scheduler.events.publisher = scheduler.kv_event_publisher

@@ -158,6 +158,10 @@ class Costs:
         size = self._components.block_tokens
         return self.work(start * size, end * size) * self._token_seconds
 
+    def measured_token_seconds(self) -> float | None:
+        """The seconds of a token at depth 0, once a prefill has been timed."""
+        return self._token_seconds if self._prefills else None
+
     def _byte_seconds(self) -> float:
         if len(self._loads) < _LINK_SAMPLES:
             return min([*self._loads, *self._saves], default=0.0)

@@ -37,7 +37,7 @@ HOOKS = {
     # To those, and to `Scheduler`.
     "engine core": {"set_weight_version": "on_weight_version"},
     # To `Scheduler`.
-    "engine process": {"_handle_shutdown": "on_stop"},
+    "engine process": {"_handle_client_request": "on_input", "_handle_shutdown": "on_stop"},
     "scheduler": {"update_from_output": "on_step_end"},
     "cache manager": {"allocate_slots": "on_allocate", "reset_prefix_cache": "on_reset"},
 }

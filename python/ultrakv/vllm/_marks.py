@@ -5,7 +5,6 @@ responses whether that matters.
 from __future__ import annotations
 
 import math
-import secrets
 import time
 from collections import deque
 from collections.abc import Callable
@@ -36,7 +35,6 @@ class Marks:
         end_holds: Callable[[], None],
         timeout: float,
         health: Health,
-        pages: int,
         *,
         is_enabled: bool,
     ) -> None:
@@ -44,9 +42,7 @@ class Marks:
         self._end_holds = end_holds
         self._timeout = timeout
         self._health = health
-        self._pages = pages
         self._is_enabled = is_enabled
-        self._engine = secrets.randbits(63)
         self._pool = ThreadPoolExecutor(_THREADS, "ultrakv-hold")
         self._pending: deque[Future[Held | None]] = deque()
         self._are_full: deque[bool] = deque(maxlen=_RESPONSES)
@@ -87,12 +83,10 @@ class Marks:
     def _hold(self, names: list[Name], scope: Scope, keys: list[bytes], held: int) -> Held | None:
         if not self.is_on():
             return None
-        cache_bytes = self._pages * sum(name.part_bytes * name.parts for name in names)
         try:
             chain = Keys(keys)
             caches = (self._open(name, scope) for name in names)
-            engine = (self._engine, cache_bytes)
-            found = [it.hold(chain, held, engine=engine, timeout=self._timeout) for it in caches]
+            found = [it.hold(chain, held, timeout=self._timeout) for it in caches]
         except UltraKVError as error:
             self.pause(str(error))
             return None

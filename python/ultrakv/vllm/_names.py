@@ -30,6 +30,7 @@ class Scope(NamedTuple):
     local_blocks: int = 0
     tail_tokens: int = 0
     is_late: bool = False
+    is_reported: bool = False
 
     def __reduce__(self) -> tuple[object, ...]:
         """A worker may be on another machine, with another clock."""

@@ -1,4 +1,4 @@
-"""Tracks the earliest step on whose results each page and request depends.
+"""Tracks the earliest step on whose results each page and request depends, and each page's user.
 
 vLLM's own prefix cache can hold pages that earlier weights computed. A worker refuses to save
 what is older than its weights.
@@ -7,7 +7,7 @@ what is older than its weights.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable
+from collections.abc import Iterable, MutableSequence
 
 from ._components import Components
 from ._requests import SUSPECT, RequestState
@@ -15,10 +15,11 @@ from ._types import SchedulerOutput, Tables
 
 
 class Origins:
-    def __init__(self, components: Components, pages: int) -> None:
+    def __init__(self, components: Components, users: MutableSequence[int]) -> None:
         self._components = components
         # The step that each page depends on, and its adapter.
-        self._pages = [(SUSPECT, 0)] * pages
+        self._pages = [(SUSPECT, 0)] * len(users)
+        self._users = users
         # The step before which vLLM's prefix cache was last reset.
         self.reset_step = 0
 
@@ -53,5 +54,7 @@ class Origins:
 
     def mark(self, state: RequestState, tables: Iterable[list[int]]) -> None:
         origin = (state.since, state.adapter)
+        user = state.user
         for page in itertools.chain.from_iterable(tables):
             self._pages[page] = origin
+            self._users[page] = user

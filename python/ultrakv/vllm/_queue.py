@@ -263,6 +263,7 @@ class Queue:
     def _counted(self, state: RequestState, query: Query, *, is_too_slow: bool) -> Query:
         scope = query.scope._replace(
             is_too_slow=is_too_slow,
+            is_reported=True,
             local_blocks=state.local,
             tail_tokens=state.request.num_tokens - len(query.keys) * self._size,
         )

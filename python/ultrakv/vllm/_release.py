@@ -43,7 +43,7 @@ MEMBERS = {
     "vllm.distributed.kv_events.BlockRemoved": "block_hashes group_idx medium",
     "vllm.lora.request.LoRARequest": "load_inplace lora_int_id lora_name lora_path",
     "vllm.multimodal.inputs.MultiModalFeatureSpec": "data identifier mm_position modality",
-    "vllm.v1.core.block_pool.BlockPool": """blocks free_block_queue free_blocks
+    "vllm.v1.core.block_pool.BlockPool": """blocks evict_blocks free_block_queue free_blocks
         get_num_free_blocks touch""",
     "vllm.v1.core.kv_cache_manager.KVCacheBlocks": "get_block_ids",
     "vllm.v1.core.kv_cache_manager.KVCacheManager": "kv_cache_event_metadata",
@@ -57,13 +57,14 @@ MEMBERS = {
     "vllm.v1.core.single_type_kv_cache_manager.SingleTypeKVCacheManager": "get_num_skipped_tokens",
     "vllm.v1.engine.EngineCoreOutput": "finished request_id",
     "vllm.v1.engine.EngineCoreOutputs": "outputs",
+    "vllm.v1.engine.EngineCoreRequestType": "WAKEUP",
     "vllm.v1.engine.core.EngineCore": "collective_rpc",
-    "vllm.v1.engine.core.EngineCoreProc": "_handle_shutdown",
+    "vllm.v1.engine.core.EngineCoreProc": "_handle_client_request _handle_shutdown",
     "vllm.v1.outputs.KVConnectorOutput": "finished_recving kv_connector_worker_meta",
-    "vllm.v1.request.Request": """all_token_ids block_hashes cache_salt kv_transfer_params
-        lora_request max_tokens mm_features num_computed_tokens num_preemptions num_prompt_tokens
-        num_tokens priority request_id shared_prefix_boundary trace_headers update_block_hashes
-        skip_reading_prefix_cache|skip_reading_external_kv""",
+    "vllm.v1.request.Request": """all_token_ids arrival_time block_hashes cache_salt
+        kv_transfer_params lora_request max_tokens mm_features num_computed_tokens num_preemptions
+        num_prompt_tokens num_tokens priority request_id shared_prefix_boundary trace_headers
+        update_block_hashes skip_reading_prefix_cache|skip_reading_external_kv""",
 }
 # The same for the encoder connector.
 ENCODER_MEMBERS = {
@@ -147,6 +148,13 @@ def check() -> None:
 def engine_core() -> type:
     core: type = importlib.import_module("vllm.v1.engine.core").EngineCore
     return core
+
+
+def wake(core: object) -> None:
+    """Sends an empty input to an engine that has a process, and so a loop, of its own."""
+    if (inputs := getattr(core, "input_queue", None)) is not None:
+        types = importlib.import_module("vllm.v1.engine").EngineCoreRequestType
+        inputs.put_nowait((types.WAKEUP, None))
 
 
 def _unsupported(what: str, hint: str = "") -> RequestError:

@@ -155,6 +155,8 @@ class RequestState:
     # Its prompt is computed for a decoder on another engine.
     is_prefill: bool
     scope: Scope
+    # See `Erasures`.
+    user: int
 
     began: float = field(default_factory=time.monotonic)
     # The outcomes of reserving quota for its prompt, and of keeping that once it is computed.
@@ -188,6 +190,9 @@ class RequestState:
     computed: int = 0
     saved: int = 0
     unsaved: int = 0
+    # The blocks that the engine's reports have counted as due to be saved, and as saved.
+    reported_due: int = 0
+    reported_saved: int = 0
     # The last step that filled one of those blocks, or a state.
     filled_step: int = -1
     # A save has left blocks out, and none has begun since.

@@ -12,12 +12,15 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from .._reporter import Reporter
 from ..keys import Keys
 from ._breaker import Breaker
 from ._catalog import Catalog
 from ._components import Components, OfferedState
 from ._config import Options, hashes_cover_media
 from ._costs import Costs
+from ._description import Description
+from ._erasures import Erasures, is_erased
 from ._events import Events
 from ._handovers import Handovers
 from ._health import Health
@@ -30,8 +33,10 @@ from ._messages import Load, Report, Run, Save, Step, adapter_id
 from ._names import Division, Scope
 from ._origins import Origins
 from ._queue import Queue
+from ._release import wake
 from ._requests import Prompt, RequestState, Skip, save_options, scope_of
 from ._saves import After, Saves
+from ._savings import Savings
 from ._stats import Counters
 from ._steps import Steps
 from ._types import (
@@ -68,6 +73,7 @@ class Scheduler:
         end_holds: Callable[[], None],
         down: Breaker,
         counters: Counters,
+        other_connectors: list[str],
     ) -> None:
         self._options = options
         self._core = core
@@ -94,7 +100,9 @@ class Scheduler:
         self._has_one_worker = workers == 1
         model = config.model_config.served_model_name
         self._media = Media()
-        self._origins = Origins(components, len(self._pool.blocks))
+        self._requests: dict[str, RequestState] = {}
+        self._erasures = Erasures(self._pool, self._requests, functools.partial(wake, core))
+        self._origins = Origins(components, self._erasures.tags)
         self._catalog = Catalog(workers)
         self._costs = Costs(config, options, components)
         self._health = Health(options, down, self._costs.round_trips)
@@ -117,7 +125,6 @@ class Scheduler:
             end_holds,
             options.lookup_timeout,
             self._health,
-            len(self._pool.blocks),
             is_enabled=obstacle is None,
         )
         self._holds = Holds(
@@ -147,12 +154,25 @@ class Scheduler:
         self._keeps = Keeps(components, self._catalog, self.saves, open_cache, model)
         self.handovers = Handovers(self.saves.is_running, core, counters)
 
-        self._requests: dict[str, RequestState] = {}
         # Each load in progress, with the keys of its prompt.
         self._loads: dict[str, tuple[Load, list[bytes]]] = {}
         self._step = Step()
         self._allocations = itertools.count()
         self._lacks_pages = False
+
+        self._savings = Savings(self._costs, self._size, workers)
+        self._description = Description(
+            config,
+            other_connectors,
+            len(self._pool.blocks),
+            self._catalog,
+            self._health,
+            self._marks,
+        )
+        self._reporter = Reporter(options, self._describe, self._savings.take, self._erasures.erase)
+
+    def _describe(self) -> dict[str, object]:
+        return self._description.fields() | {"tokens": self._savings.tokens.copy()}
 
     def _late_save_obstacle(self, config: VllmConfig) -> str | None:
         if not self._options.late_saves:
@@ -170,20 +190,24 @@ class Scheduler:
         return self._requests.get(request.request_id) or self._add(request)
 
     def _add(self, request: Request) -> RequestState:
+        self._description.has_media |= bool(request.mm_features)
         # Proxies request one token from the prefiller, and some mark the request.
         is_marked = bool((request.kv_transfer_params or {}).get("do_remote_decode"))
         is_prefill = is_marked or (not self._is_consumer and request.max_tokens == 1)
         is_cacheable = self._caches_media or not request.mm_features
         may_save, ttl = save_options(request)
+        scope = scope_of(request)
+        user = self._erasures.tag_of(request, scope.cache_salt)
         state = RequestState(
             request,
             self._components,
             self._media,
             may_load=is_cacheable and (self._is_consumer or is_prefill),
-            may_save=is_cacheable and self._is_producer and may_save,
+            may_save=is_cacheable and self._is_producer and may_save and not is_erased(user),
             ttl=ttl,
             is_prefill=is_prefill,
-            scope=scope_of(request),
+            scope=scope,
+            user=user,
         )
         self._requests[request.request_id] = state
         if is_cacheable:
@@ -295,6 +319,7 @@ class Scheduler:
         self._counters.add(
             hit_tokens=restored_tokens - state.local * self._size, missed_tokens=missed
         )
+        self._savings.count_loaded(state, state.local * self._size, restored_tokens)
         if missed:
             state.forget_stored()
         if state.saved > state.local:
@@ -329,6 +354,8 @@ class Scheduler:
                 state.filled_step = self._step.number
             if start < request.num_prompt_tokens:
                 prefill_work += self._costs.work(start, start + tokens)
+                self._savings.count_computed(state, min(tokens, request.num_prompt_tokens - start))
+                self._erasures.note_prefill(state)
                 self._prefill(
                     state, output, ends_prompt=start + tokens >= request.num_prompt_tokens
                 )
@@ -337,6 +364,8 @@ class Scheduler:
                 if not state.is_running or request_id in victims or request_id in offers:
                     self._decode(state, output, is_victim=request_id in victims)
         self._mark_offers(offers)
+        self._erasures.note_copies(output.kv_cache_block_copies or ())
+        self._erasures.apply()
         step = self._step
         self._steps.begin(step.number, output)
         step.started += self.saves.take_ready()
@@ -481,12 +510,16 @@ class Scheduler:
             if state.unsaved != state.computed:
                 self._counters.skip(reason)
             state.unsaved = state.computed
+            self._savings.count_due(state)
             return None
         first = state.first_to_store(self._catalog.own)
         if first < state.restored and not is_urgent and self._holds.saves_head_late(state):
             state.saved = state.computed
+            state.reported_due = state.computed
+            state.reported_saved = state.computed
             state.has_gap = True
             return None
+        self._savings.count_due(state)
         prompt = self._send_keys(state)
         if states:
             state.filled_step = self._step.number
@@ -539,6 +572,7 @@ class Scheduler:
         if cached < blocks:
             prompt.stored = min(prompt.stored, cached)
             state.has_gap = True
+        self._savings.count_saved(state, cached)
         self.events.announce(state, prompt.keys, cached)
 
     def _hand_over(self, state: RequestState, save: int) -> None:
@@ -569,6 +603,7 @@ class Scheduler:
         state = self._requests.pop(request.request_id, None)
         if state is None:
             return None
+        self._erasures.note_end(state, tables)
         has_pages = request.num_computed_tokens >= state.computed * self._size
         if has_pages and state.has_unsaved():
             self._save(state, tables, {state.computed - self._components.dropped})
@@ -590,6 +625,7 @@ class Scheduler:
             self._recover()
         with self.events.lock:
             batches = update(output, *arguments, **options)
+        self._erasures.apply()
         self._holds.note_free_pages()
         self.handovers.filter(batches)
         if self.saves.waiting and not self._requests:
@@ -637,6 +673,11 @@ class Scheduler:
             )
             self._lookups.note_late_load(query, min(run.start for run in load.runs))
 
+    def on_input(self, handle: Callable[..., None], *arguments: Any, **options: Any) -> None:
+        """An idle engine takes no step, but wakes for its input."""
+        handle(*arguments, **options)
+        self._erasures.apply()
+
     # The weights may have changed.
 
     def on_weight_version(self, set_version: Callable[[str], None], weight_version: str) -> None:
@@ -680,6 +721,9 @@ class Scheduler:
         return is_running or self.has_work()
 
     def close(self) -> None:
+        # Those caches end with the engine, but those of other connectors may not.
+        self._description.has_media = False
+        self._reporter.close()
         self._health.close()
         self._marks.close()
         self.handovers.close()

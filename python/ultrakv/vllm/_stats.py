@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import re
 import threading
 from time import monotonic
 from typing import Any, ClassVar
@@ -16,7 +17,9 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
     KVConnectorStats,
 )
 
+from .._checkpoint import digest_of
 from .._connection import TRANSPORTS
+from ._vllm_config import VllmConfig
 
 logger = logging.getLogger("vllm.ultrakv")
 
@@ -154,5 +157,22 @@ class Stats(Sums, KVConnectorStats):
     texts = _COUNTERS
 
 
+def server_id(config: VllmConfig) -> str:
+    """Lets a gateway match a server with the reports of its engines, one for each data-parallel
+    rank.
+    """
+    return digest_of([re.sub(r"(_dp\d+)+$", "", config.kv_transfer_config.engine_id)])[:16]
+
+
 class Metrics(Exporter, KVConnectorPromMetrics):
     texts = _COUNTERS
+
+    def __init__(self, vllm_config: VllmConfig, *arguments: Any, **options: Any) -> None:
+        super().__init__(vllm_config, *arguments, **options)
+        info = self._gauge_cls(
+            name="vllm:ultrakv_server_info",
+            documentation="The id with which this server's engines report to UltraKV.",
+            labelnames=["server_id"],
+            multiprocess_mode="mostrecent",
+        )
+        info.labels(server_id(vllm_config)).set(1)

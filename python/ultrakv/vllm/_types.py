@@ -49,6 +49,7 @@ class Feature(Protocol):
 class Request(Protocol):
     request_id: str
     priority: int
+    arrival_time: float
     max_tokens: int
     kv_transfer_params: dict[str, Any] | None
     lora_request: Adapter | None
@@ -124,6 +125,8 @@ class PagePool(Protocol):
     def touch(self, blocks: Iterable[Page]) -> None: ...
 
     def free_blocks(self, blocks: Iterable[Page]) -> None: ...
+
+    def evict_blocks(self, block_ids: set[int]) -> None: ...
 
     def get_num_free_blocks(self) -> int: ...
 

@@ -71,6 +71,7 @@ class DeviceConfig(Protocol):
 
 class KVTransferConfig(Protocol):
     kv_connector: str | None
+    engine_id: str
     kv_connector_extra_config: dict[str, Any]
     is_kv_producer: bool
     is_kv_consumer: bool

@@ -5,7 +5,7 @@ import pathlib
 
 import programs
 import pytest
-from harness import browser, persistence, services, testbed
+from harness import browser, persistence, prompts, services, testbed
 
 MARKUP = "<img src=x onerror=alert(1)></td><script>alert(2)</script>"
 # Few fields can hold markup, so the browser adds it to every string of the real responses, and to a job and a finding.
@@ -36,14 +36,17 @@ def test_the_console_is_live_offline_and_shows_markup_as_text(binary: str, conne
         api = persistence.Api(node, "sales")
         api.store(["a", "b"])
         page.await_text("sales\t32.0 KiB")
-        testbed.wait_until(lambda: api.read(["a", "b"]) and "100.0 %" in page.text(), "the hit rate")
+        testbed.wait_until(lambda: api.read(["a", "b"]) and not card(page, "BLOCKS READ")[0].startswith("0"), "the reads")
         assert page.evaluate("document.querySelectorAll('#charts path[d*=H]:not(.grid)').length") > 0
         cache, keys = connect(node).namespace("org/model", tokens=16), testbed.chain(4)
         assert cache.store(keys[:1], [b"block"]) == cache.lookup(keys)
         page.await_text("25.0 %\t16\t48")
+        prompts.report(connect(node), [{"salt_prefix": "", "loaded": 16, "computed": 0, "saved_gpu_seconds": 2.5}], model="org/model")
+        page.await_text("stand-in\tup\torg/model")
+        assert card(page, "GPU SECONDS SAVED")[:2] == ["2.5", "an estimate"]
         page.evaluate(WITH_MARKUP)
         page.await_text(f"sales{MARKUP}")
-        for part in ("models", "nodes", "tiers", "jobs", "findings"):
+        for part in ("models", "engines", "nodes", "tiers", "jobs", "findings"):
             assert MARKUP in page.evaluate(f"document.getElementById('{part}').innerText")
         assert page.evaluate("[document.images.length, document.scripts.length]") == [0, 1]
         requests = [event["request"] for event in page.events("Network.requestWillBeSent")]
@@ -84,7 +87,8 @@ def test_a_new_page_shows_the_whole_clusters_earlier_work_and_its_failures(binar
         with browser.visit(f"http://{first.admin}/") as page:
             page.await_text("1 succeeded, 1 failed")
             page.await_text("Failures in tasks")
-            assert card(page, "ENGINES")[:2] == ["working", "32"]
+            assert card(page, "ENGINES")[:1] == ["working"]
+            assert card(page, "TOKENS LOADED")[0].startswith("32")
             assert card(page, "TASKS")[:2] == ["failing", "2"]
             assert card(page, "INFERENCE")[0] == "idle"
             testbed.kill(second)
@@ -101,8 +105,8 @@ def test_the_charts_cover_an_hour_and_their_figures_15_minutes(binary: str) -> N
         page.evaluate(f"const real = fetch; fetch = async (...request) => Response.json({{ ...await (await real(...request)).json(), "
                       f"history: {json.dumps(history)} }})")
         page.await_text("60 min ago")
-        assert card(page, "ENGINES' HIT RATE")[0].startswith("75.0 %")
-        assert card(page, "TOKENS MISSED")[0].startswith("3,100")
+        assert card(page, "HIT RATE")[0].startswith("75.0 %")
+        assert card(page, "TOKENS COMPUTED")[0].startswith("3,100")
         assert card(page, "CACHE LATENCY, P99")[0].startswith("75.0 msmedian 1.8 ms")
         box = page.evaluate("(({ x, y, width, height }) => [x, y, width, height])(document.querySelector('#charts path.good').getBBox())")
         assert box == pytest.approx([0, 25, 100, 75], abs=0.01)

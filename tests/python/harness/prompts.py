@@ -9,6 +9,7 @@ import pathlib
 import random
 import subprocess
 import threading
+import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from ultrakv import Client, UltraKVError
@@ -17,6 +18,8 @@ from harness import testbed
 
 # A token is four bytes.
 BLOCK_TOKENS, BLOCK_TEXT, BLOCK_BYTES = 16, 64, 4096
+# What the engine claims that computing a token takes.
+TOKEN_SECONDS = 0.001
 SYLLABLES = [consonant + vowel for consonant in "bcdfghklmnprstvw" for vowel in "aeiou"]
 SERVICES = {"services": {"probe": {}, "other": {}}}
 Response = collections.namedtuple("Response", "body miss retention")
@@ -43,6 +46,9 @@ class Engine(ThreadingHTTPServer):
     def __init__(self):
         super().__init__(("127.0.0.1", 0), Handler)
         self.url, self.weights, self.client = f"http://127.0.0.1:{self.server_port}", "v1", None
+        # Whether it reports after each request, and the salt of the last.
+        self.reports = False
+        self.last_salt = None
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def settings(self):
@@ -69,7 +75,7 @@ class Engine(ThreadingHTTPServer):
             keys.append(last := hashlib.sha256(last + one).digest())
         cache = self.client.namespace(self.weights, tokens=BLOCK_TOKENS).for_user(body.get("cache_salt"))
         ticket, traceparent, seconds = (parameters.get(f"ultrakv_{name}") for name in ("ticket", "traceparent", "keep"))
-        cache = cache.for_request(ticket=ticket, traceparent=traceparent, will_keep=bool(seconds))
+        cache = cache.for_request(ticket=ticket, traceparent=traceparent, will_keep=bool(seconds), is_reported=self.reports)
         buffers = [bytearray(BLOCK_BYTES) for _ in range(cache.match(keys, count_as="m").blocks)]
         hit = cache.load(keys, buffers)
         assert buffers[:hit] == list(map(block, texts[:hit]))
@@ -77,7 +83,18 @@ class Engine(ThreadingHTTPServer):
         for duration, tokens_after, _ in parameters.get("ultrakv_keep_marks", [(seconds, 0, None)] if seconds else []):
             with contextlib.suppress(UltraKVError):
                 cache.keep(keys[: (len(text) // 4 - tokens_after) // BLOCK_TOKENS], duration)
-        return len(text) // 4, hit * BLOCK_TOKENS
+        self.last_salt = body.get("cache_salt")
+        loaded = hit * BLOCK_TOKENS
+        if self.reports:
+            counts = {"salt_prefix": self.last_salt[:32], "loaded": loaded, "computed": len(text) // 4 - loaded}
+            report(self.client, [counts | {"saved_gpu_seconds": loaded * TOKEN_SECONDS}], model="m")
+        return len(text) // 4, loaded
+
+
+def report(client, counts=(), cursor=None, **engine):
+    """Sends one report of an engine with these fields, and returns the response."""
+    body = {"engine": {"id": "stand-in", "name": "stand-in"} | engine, "counts": counts, "cursor": cursor}
+    return client._cluster.run(None, lambda connection: connection.report(body), time.monotonic() + 60)
 
 
 class Handler(BaseHTTPRequestHandler):

@@ -10,6 +10,7 @@
 mod backlog;
 mod blocks;
 mod commands;
+mod engines;
 mod erasures;
 mod readers;
 mod revoked;
@@ -22,7 +23,7 @@ pub(super) use blocks::BlockDeletion;
 pub use blocks::{KeyPrefix, key_prefix};
 pub use commands::ErasureCommands;
 pub(super) use erasures::ErasedUser;
-pub use erasures::{ErasureMark, IN_MEMORY_SUFFIX, Since, UserErasures, user_of};
+pub use erasures::{After, ErasureMark, IN_MEMORY_SUFFIX, Since, UserErasures, user_of};
 pub use readers::{ABSENCE_MAX_DAYS, Cursor, DiskState, MemberStores};
 pub use revoked::RevokedTokens;
 use serde::{Deserialize, Serialize};

@@ -14,17 +14,11 @@ use super::namespace::Request;
 use super::options::invalid;
 use super::session::{Session, to_json};
 
-/// How often a connection passes on the size of its engine's cache.
-const SIZE_INTERVAL_MS: u64 = 60_000;
-
-/// The option `prompt.hold`.
+/// The option `prompt.hold`. Unknown fields are ignored.
 #[derive(Clone, Copy, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(super) struct HoldOptions {
     /// The leading blocks that the engine holds. It is about to drop the others.
     blocks: usize,
-    /// The engine's own number, and the bytes of its whole cache.
-    engine: Option<(u64, u64)>,
 }
 
 impl Session {
@@ -57,7 +51,6 @@ impl Session {
                 used: request.engine_hit().min(request.blocks()) * request.parts,
             };
             self.keep_open_if_needed();
-            self.report_engine_size(options);
             cache.hold_chain(hold, request.deadline).await?
         };
         let cached = present / request.parts;
@@ -75,18 +68,6 @@ impl Session {
             "wanted": cached + allowed,
             "full": capacity.is_full && !has_disk,
         })))
-    }
-
-    fn report_engine_size(&mut self, options: HoldOptions) {
-        let state = &self.shared.state;
-        let now = state.clock.now();
-        let is_due = self
-            .size_reported
-            .is_none_or(|reported| now.since_ms(reported) >= SIZE_INTERVAL_MS);
-        if is_due && let Some((engine, bytes)) = options.engine {
-            self.size_reported = Some(now);
-            state.cluster.prompts().report_engine(engine, bytes);
-        }
     }
 }
 

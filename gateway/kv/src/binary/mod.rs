@@ -16,6 +16,7 @@ mod parts;
 mod prompt;
 mod receive;
 mod region;
+mod report;
 mod retain;
 mod session;
 mod socket;
@@ -120,6 +121,10 @@ struct NodesResponse {
     /// The most parts that a block can have. Only in `HELLO`.
     #[serde(skip_serializing_if = "Option::is_none")]
     parts_max: Option<u8>,
+    /// The bytes and the tokens that the service can store without evicting a block. Only in a `HELLO` that asks for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(ignore)]
+    free: Option<(u64, u64)>,
     /// This node, then the other members that are up.
     nodes: Vec<NodeAddress>,
 }
@@ -158,6 +163,7 @@ impl NodesResponse {
             prompts: None,
             prompts_version: None,
             parts_max: None,
+            free: None,
             nodes: nodes.collect(),
         }
     }

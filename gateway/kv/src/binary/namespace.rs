@@ -64,7 +64,6 @@ pub(super) struct Request {
     pub(super) user: Option<String>,
     /// The service that the user's salt names.
     pub(super) tenant: Option<Tenant>,
-    pub(super) may_hide_user: bool,
     /// The blocks are an encoder's output, which is counted apart from prompts.
     pub(super) is_encoder_output: bool,
     /// How the blocks travel, as the metrics name it.
@@ -113,7 +112,6 @@ impl Request {
         let mut request = Self {
             domain,
             tenant,
-            may_hide_user: options.may_hide_user(),
             is_encoder_output: options.is_encoder_output(),
             transport: "tcp",
             resolved: if has_handle {

@@ -146,11 +146,6 @@ impl Options {
         self.parts.unwrap_or(1)
     }
 
-    /// Whether SGLang sends this without a user, and does not say when the request began, which a backend does if it knows the request.
-    pub(super) fn may_hide_user(&self) -> bool {
-        self.model.starts_with("sglang/") && self.user.is_none() && !self.prompt.has_began()
-    }
-
     /// Whether the blocks are outputs of vLLM's multimodal encoder.
     pub(super) fn is_encoder_output(&self) -> bool {
         self.model.starts_with("vllm-encoder/")

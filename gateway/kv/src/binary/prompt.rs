@@ -1,13 +1,11 @@
 //! The options that concern a whole prompt: its retention, its trace, and the reports from which misses are explained.
 
-use std::fmt::Display;
-
 use serde::Deserialize;
 use ultrakv_actors::Clock;
 use ultrakv_base::to_u64;
 use ultrakv_cache::{Now, TTL_ADMITTED};
 use ultrakv_cluster::prompt::{EngineLookup, PromptLookup, PromptStore, Ticket};
-use ultrakv_cluster::{ClusterHandle, NodeId};
+use ultrakv_cluster::{ClusterHandle, ModelSavings, NodeId};
 use ultrakv_gateway_core::edge::spans::Span;
 use ultrakv_wire::client::{Item, Kind};
 
@@ -17,8 +15,9 @@ use super::locate::Placement;
 use super::namespace::Request;
 use super::store::Outcome;
 
-/// Version 2 adds `engine`, `prefix` and `reserve`, version 3 `hold` and `late`, version 4 `spans` and `tails`, and version 5 `began`.
-pub(super) const OPTIONS_VERSION: u32 = 5;
+/// Version 2 adds `engine`, `prefix` and `reserve`, version 3 `hold` and `late`, version 4 `spans` and `tails`, version 5 `began`, and
+/// version 6 `reported` with the request `REPORT`.
+pub(super) const OPTIONS_VERSION: u32 = 6;
 
 /// When a request began, as two durations that the client has measured on one clock.
 #[derive(Clone, Copy, Deserialize)]
@@ -38,6 +37,8 @@ pub(super) struct PromptOptions {
     traceparent: Option<String>,
     /// `LOCATE`: the engine computes the prompt whatever is cached.
     pub(super) too_slow: bool,
+    /// `LOCATE`: the engine reports the tokens that it loads and computes, so the lookup does not count them.
+    reported: bool,
     /// `STORE`: the policy may not decline the blocks.
     pub(super) admit: bool,
     /// `STORE`: when the request began for which the blocks were computed.
@@ -98,14 +99,6 @@ impl Request {
         to_u64(blocks) * u64::from(self.tokens)
     }
 
-    /// Has later erasures name the client, if its blocks may lack their user.
-    pub(super) fn note_missing_user(&self, cluster: &ClusterHandle, address: impl Display) {
-        if self.may_hide_user && !self.items.is_empty() {
-            let engine = format!("SGLang at {address}, through node {}", cluster.node_id());
-            cluster.prompts().note_engine_without_users(engine);
-        }
-    }
-
     /// Whether the blocks' user was erased, or their tenant cleared, while they were computed.
     pub(super) fn is_erased(&self, cluster: &ClusterHandle) -> bool {
         if self.tenant.as_ref().is_some_and(|tenant| tenant.is_cleared) {
@@ -158,17 +151,20 @@ impl Request {
             self.count_encoder_lookup(usable == wanted);
             return;
         }
-        let hit = if self.prompt.too_slow { 0 } else { usable };
-        let local = self
-            .prompt
-            .engine
-            .map_or(0, |it| it.local_blocks.saturating_sub(self.start));
-        let missed = wanted.saturating_sub(hit.max(local));
-        cluster.admin().count_lookup(
-            service,
-            model,
-            (self.tokens_of(hit), self.tokens_of(missed)),
-        );
+        let service = self.tenant.as_ref().map_or(service, |it| &it.service);
+        let mut savings = ModelSavings {
+            service: service.clone(),
+            model: model.clone(),
+            ..ModelSavings::default()
+        };
+        if !self.prompt.reported {
+            let engine = self.prompt.engine.unwrap_or_default();
+            let local = engine.local_blocks.saturating_sub(self.start);
+            let hit = if self.prompt.too_slow { 0 } else { usable };
+            savings.hit_tokens = self.tokens_of(hit.saturating_sub(local));
+            savings.missed_tokens = self.tokens_of(wanted.saturating_sub(hit.max(local)));
+        }
+        cluster.admin().count_savings(&savings);
         if !cluster.prompts().explains_misses() {
             return;
         }
@@ -187,7 +183,6 @@ impl Request {
             end += blocks;
             lookup.holders.push((end, *node));
         }
-        let service = self.tenant.as_ref().map_or(service, |it| &it.service);
         cluster
             .prompts()
             .report_lookup(service, lookup, self.ticket(cluster));

@@ -9,6 +9,7 @@ use serde_json::json;
 use ultrakv_actors::Encoding;
 use ultrakv_cache::Holder;
 use ultrakv_cache::Now;
+use ultrakv_cluster::prompt::RefusedEngine;
 use ultrakv_gateway_core::auth::Verb;
 use ultrakv_gateway_core::extract::parse_json;
 use ultrakv_gateway_core::gate::Credential;
@@ -24,7 +25,7 @@ use super::namespace::Request;
 use super::options::PARTS_MAX;
 use super::region::Regions;
 use super::socket::Socket;
-use super::{FallbackReason, NodesResponse, Shared};
+use super::{FallbackReason, NodesResponse, Shared, report};
 
 /// The body of `HELLO`. Unknown fields are ignored, so that a later client can offer more.
 #[derive(Deserialize)]
@@ -34,6 +35,9 @@ struct Hello {
     token: Option<String>,
     service: Option<String>,
     fallback: Option<FallbackReason>,
+    engine: Option<String>,
+    #[serde(default)]
+    free: bool,
 }
 
 pub(super) struct Session {
@@ -45,8 +49,8 @@ pub(super) struct Session {
     pub(super) version: u32,
     /// Set once an engine has marked blocks as held. The marks end with it.
     pub(super) holder: Option<Holder>,
-    /// When the size of that engine's cache was last passed on.
-    pub(super) size_reported: Option<Now>,
+    /// The name that the client gave, if it is an engine.
+    engine: Option<String>,
     hello_at: Now,
     gpu_region: Option<Arc<GpuRegion>>,
     gpu_registration: Registration,
@@ -71,7 +75,7 @@ pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Cli
         handles: OwnHandles::new(Arc::clone(&shared.handles)),
         version: VERSION,
         holder: None,
-        size_reported: None,
+        engine: None,
         hello_at: Now::default(),
         gpu_region: None,
         gpu_registration: Registration::new(local_socket),
@@ -80,8 +84,11 @@ pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Cli
     };
     while session.socket.has_more().await {
         let deadline = shared.state.clock.deadline(limits.request_timeout);
-        let _in_progress = session.client.begin(deadline);
-        let (kind, outcome) = match session.read_head().await {
+        let mut in_progress = Some(session.client.begin(deadline));
+        let head = session.read_head().await;
+        // A report waits for erasures, which must not delay the node's stop.
+        in_progress.take_if(|_| matches!(head, Ok((Kind::Report, _))));
+        let (kind, outcome) = match head {
             Ok((kind, length)) => (kind, session.handle(kind, length).await),
             Err(problem) => (Kind::Error, Err(problem)),
         };
@@ -89,7 +96,10 @@ pub(super) async fn serve(shared: Arc<Shared>, transport: Transport, client: Cli
         metrics::counter!("ultrakv_binary_requests_total", "operation" => kind.name(), "code" => code).increment(1);
         let (frame, is_last) = match outcome {
             Ok(body) => (kind.frame(&body), false),
-            Err(problem) => (error_frame(&problem), session.is_ended_by(kind, &problem)),
+            Err(problem) => {
+                session.note_refusal(kind, &problem);
+                (error_frame(&problem), session.is_ended_by(kind, &problem))
+            }
         };
         session.socket.queue(frame.into());
         if session.socket.flush(|| false).await.is_err() {
@@ -122,6 +132,10 @@ impl Session {
             _ => Verb::Read,
         };
         let caller = shared.gate.authorize(credential, verb, kind.name())?;
+        if kind == Kind::Report {
+            let handled = report::handle(&shared.state.cluster, &caller.service, &body);
+            return Box::pin(handled).await;
+        }
         if matches!(kind, Kind::Register | Kind::Unregister) {
             let response = match kind {
                 Kind::Register if body.len() > size_of::<u32>() => self.register_gpu(&body).await?,
@@ -155,7 +169,6 @@ impl Session {
             .prompt
             .locate_began(self.hello_at, &shared.state.clock);
         request.transport = self.transport_name();
-        request.note_missing_user(&shared.state.cluster, self.client.address);
         let mut span = request.span(kind);
         let outcome = match kind {
             Kind::Load => self.load(&request).await,
@@ -278,6 +291,7 @@ impl Session {
             );
             return Err(Problem::bad_request("version_unknown", detail));
         }
+        self.engine = hello.engine;
         let credential = Credential {
             token: hello.token,
             service: hello.service,
@@ -303,14 +317,40 @@ impl Session {
             .services()
             .numbers_domain(&caller.service, None)
             .ok();
+        let mut free = None;
+        if hello.free
+            && let Some(domain) = &domain
+        {
+            let deadline = state.clock.deadline(state.settings.limits.request_timeout);
+            let capacity = state.cluster.cache().capacity(domain, deadline).await?;
+            free = Some((capacity.free_bytes, capacity.free_tokens));
+        }
         let is_plain = |encoding| matches!(encoding, Encoding::Raw | Encoding::Late(None));
         Ok(to_json(&NodesResponse {
             codecs: domain.map(|domain| !is_plain(domain.encoding())),
             prompts: (self.version > VERSION).then_some(true),
             prompts_version: (self.version > VERSION).then_some(super::prompt::OPTIONS_VERSION),
             parts_max: (self.version > VERSION).then_some(PARTS_MAX),
+            free,
             ..NodesResponse::of(state, self.version)
         }))
+    }
+
+    /// Has `doctor` name an engine whose credential is refused.
+    fn note_refusal(&self, kind: Kind, problem: &Problem) {
+        let status = problem.status();
+        let is_refusal = match kind {
+            Kind::Hello => status.is_client_error(),
+            _ => [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&status),
+        };
+        if is_refusal && let Some(name) = &self.engine {
+            let prompts = self.shared.state.cluster.prompts();
+            prompts.note_refusal(RefusedEngine {
+                name: name.clone(),
+                address: self.client.address,
+                code: problem.code(),
+            });
+        }
     }
 
     /// Whether the connection ends with this error: it is not authenticated, or the next frame cannot be found.

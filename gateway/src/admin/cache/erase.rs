@@ -1,15 +1,18 @@
 //! The route that erases a user, and says what it could not reach.
 
+use std::collections::BTreeMap;
+
 use axum::extract::State;
 use axum::{Extension, Json};
 use futures::TryFutureExt as _;
 use serde::{Deserialize, Serialize};
-use ultrakv_cluster::prompt::ErasureReport;
+use ultrakv_cluster::prompt::{ErasureReport, UncoveredReason};
 use ultrakv_gateway_core::audit::AuditResult;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract;
 use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
+use ultrakv_gateway_inference::backend::ServerReport;
 use ultrakv_gateway_inference::process::server_salt;
 
 use crate::state::AppState;
@@ -27,52 +30,52 @@ pub(super) struct EraseBody {
 pub(super) struct EraseResponse {
     #[serde(flatten)]
     report: ErasureReport,
-    uncovered_engines: Vec<UncoveredEngine>,
     /// Set if the user's blocks may remain on a node, other than until a member returns.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
 }
 
-#[derive(Debug, Serialize)]
-struct UncoveredEngine {
-    engine: String,
-    reason: Reason,
-}
-
-#[derive(Clone, Copy, Debug, Serialize)]
-#[serde(rename_all = "snake_case")]
-enum Reason {
-    /// Its blocks on the nodes are erased, but it has a cache of its own.
-    OwnCache,
-    /// The gateway does not tell it the user.
-    NoSalt,
-    /// It does not tell the nodes the user.
-    NoUser,
+/// Names the gateway's servers whose engines do not all report.
+fn add_unreported(report: &mut ErasureReport, servers: &[ServerReport]) {
+    // Several servers may have been given one id.
+    let mut missing = BTreeMap::<String, usize>::new();
+    for server in servers {
+        if let Some(id) = &server.server_id {
+            *missing.entry(id.clone()).or_default() += server.ranks;
+        }
+    }
+    for id in &report.server_ids {
+        if let Some(ranks) = missing.get_mut(id) {
+            *ranks = ranks.saturating_sub(1);
+        }
+    }
+    for server in servers {
+        let id = server.server_id.as_ref();
+        if id.and_then(|id| missing.get(id)) != Some(&0) {
+            let detail = "not all engines of this server are known to report";
+            report.add_uncovered(&server.name, UncoveredReason::OwnCache, detail);
+        }
+    }
 }
 
 impl EraseResponse {
-    fn new(state: &AppState, report: ErasureReport) -> Self {
+    fn new(state: &AppState, mut report: ErasureReport) -> Self {
         let mut warnings = Vec::new();
-        let mut reason = Reason::OwnCache;
-        if state.processor.has_servers() && !state.settings.model.server_salt {
-            reason = Reason::NoSalt;
-            warnings.push("model.server_salt is false, so the model servers' blocks belong to no user, and remain".to_owned());
+        for it in &report.uncovered_engines {
+            if it.reason == UncoveredReason::NoUser {
+                warnings.push(format!("blocks without a user remain from {}", it.engine));
+            }
         }
-        let servers = state
-            .processor
-            .servers()
-            .into_iter()
-            .flat_map(|it| it.reports());
-        let mut uncovered_engines = Vec::from_iter(servers.map(|it| UncoveredEngine {
-            engine: it.name,
-            reason,
-        }));
-        for engine in &report.engines_without_users {
-            warnings.push(format!("blocks without a user remain from {engine}"));
-            uncovered_engines.push(UncoveredEngine {
-                engine: engine.clone(),
-                reason: Reason::NoUser,
-            });
+        let servers = state.processor.servers().map(|it| it.reports());
+        let servers = servers.unwrap_or_default();
+        if state.processor.has_servers() && !state.settings.model.server_salt {
+            warnings.push("model.server_salt is false, so the model servers' blocks belong to no user, and remain".to_owned());
+            for server in &servers {
+                let detail = "the gateway does not tell it the user";
+                report.add_uncovered(&server.name, UncoveredReason::NoSalt, detail);
+            }
+        } else {
+            add_unreported(&mut report, &servers);
         }
         if let Some(node) = report.former_nodes.first() {
             warnings.push(format!(
@@ -81,7 +84,6 @@ impl EraseResponse {
         }
         Self {
             report,
-            uncovered_engines,
             warning: (!warnings.is_empty()).then(|| warnings.join("; ")),
         }
     }
@@ -90,7 +92,8 @@ impl EraseResponse {
 /// Erases all that the caller's service stored under a `cache_salt`.
 ///
 /// When the response arrives, the user's blocks, cached responses and conversations are gone from the memory and the files of all nodes
-/// that are up. The `pending_nodes` erase them when they return. It does not reach the `former_nodes` and the `uncovered_engines`.
+/// that are up, and the `confirmed_engines` have evicted the user's pages. The `pending_nodes` erase when they return. It cannot vouch for
+/// the `former_nodes` and the `uncovered_engines`.
 #[utoipa::path(
     post,
     path = "/api/v1/kv-cache/erase",

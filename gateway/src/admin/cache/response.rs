@@ -5,12 +5,13 @@
 use serde::Serialize;
 use ultrakv_actors::GpuShardReport;
 use ultrakv_cluster::prompt::MissCount;
-use ultrakv_cluster::{Check, ModelLookups};
+use ultrakv_cluster::{Check, ModelSavings};
 use ultrakv_gateway_inference::process::LatencyStats;
 use ultrakv_gateway_inference::service_actor::ServiceStats;
 use ultrakv_gateway_inference::stats::{StatsSnapshot, ratio};
 use utoipa::ToSchema;
 
+use super::cluster::ClusterStats;
 use super::settings::SettingsResponse;
 use crate::history::Period;
 
@@ -18,13 +19,18 @@ use crate::history::Period;
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = StatsAnswer)]
 pub(super) struct StatsResponse {
-    /// The node's traffic in the last 15 minutes and in the last hour: for `engines`, `inference`, `services` and `tasks`, the `state`,
+    /// On request: the number of `nodes` and of `nodes_with_data`, and their sums of `recent`, `tiers`, `models` and `misses`. The last two
+    /// have every service that the token may read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub(super) cluster: Option<ClusterStats>,
+    /// The node's last 15 minutes and its last hour: the `saved_gpu_seconds`, and for `engines`, `inference`, `services` and `tasks`, the `state`,
     /// how many `succeeded` and `failed`, the `hit_tokens` and `missed_tokens`, and `idle_s` since the last use.
     #[schema(value_type = Vec<Object>)]
     pub(super) recent: Vec<Period>,
-    /// For each `model` of the calling service, the `hit_tokens` and `missed_tokens` of engines' lookups at this node.
+    /// For each `model` of the calling service, the `hit_tokens`, `missed_tokens` and `saved_gpu_seconds` that this node counted.
     #[schema(value_type = Vec<Object>)]
-    models: Vec<ModelLookups>,
+    models: Vec<ModelSavings>,
     /// For each `model` of the calling service, the missed `tokens` by `reason`, most first, each with `advice`.
     #[schema(value_type = Vec<Object>)]
     pub(super) misses: Vec<MissCount>,
@@ -228,10 +234,11 @@ impl StatsResponse {
         gpus: Vec<GpuShardReport>,
         service: Option<ServiceStats>,
         settings: SettingsResponse,
-        models: Vec<ModelLookups>,
+        models: Vec<ModelSavings>,
     ) -> Self {
         let process = &node_stats.process;
         Self {
+            cluster: None,
             recent: Vec::new(),
             models,
             misses: Vec::new(),

@@ -8,6 +8,7 @@ let token = "", refreshMs = REFRESH_MS;
 const byId = (id) => document.getElementById(id);
 const count = (value) => Math.round(value).toLocaleString("en");
 const perMinute = (value) => `${value.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 3 })} /min`;
+const seconds = (value) => value.toLocaleString("en", { maximumFractionDigits: value < 100 ? 1 : 0 });
 const percent = (value) => `${(value * 100).toFixed(1)} %`;
 const time = (ms) => (ms >= 1000 ? `${(ms / 1000).toFixed(2)} s` : `${ms.toFixed(ms < 1 ? 2 : 1)} ms`);
 const shown = (value, format) => (value == null ? "–" : format(value));
@@ -118,20 +119,18 @@ function charts(timeline, caption) {
     const measure = (of) => percentile(of.members(family), 0.99);
     return chart(timeline, title, [["warn", measure]], time, { figure: figure(tail, `median ${median}, ${caption}`) });
   };
-  // Some clients try to read a block that is missing; others look it up first, and then only write it.
-  const blockMisses = (of) => Math.max(of.sum("blocks_not_found"), of.sum("blocks_written"));
   return [
     ...(hour.sum("engine_hit_tokens", "engine_missed_tokens") ? [
-      share("Engines' hit rate", (of) => ratio(of.sum("engine_hit_tokens"), of.sum("engine_hit_tokens", "engine_missed_tokens"))),
-      volume("Tokens not computed", "info", "engine_hit_tokens"),
-      volume("Tokens missed", "warn", "engine_missed_tokens"),
+      share("Hit rate", (of) => ratio(of.sum("engine_hit_tokens"), of.sum("engine_hit_tokens", "engine_missed_tokens"))),
+      volume("Tokens loaded", "info", "engine_hit_tokens"),
+      volume("Tokens computed", "warn", "engine_missed_tokens"),
     ] : []),
     ...(hour.sum("request_latency", "request_failures") ? [
-      share("Request hit rate", (of) => ratio(of.sum("request_hits"), of.sum("request_latency"))),
       volume("Inference requests", "info", "request_latency", "request_failures"),
+      volume("Failed requests", "bad", "request_failures"),
       latency("Request latency, p99", "request_latency"),
     ] : []),
-    share("Block hit rate", (of) => ratio(of.sum("block_hits"), of.sum("block_hits") + blockMisses(of))),
+    volume("Blocks read", "good", "block_hits"),
     volume("Cache operations", "info", "operation_latency"),
     latency("Cache latency, p99", "operation_latency"),
   ];
@@ -157,21 +156,26 @@ function serviceCharts(timeline, activity) {
   ] : [];
 }
 
-// Whether one kind of traffic is working. Its figure is the tokens that the cache saved, if it had any tokens.
-function summary(title, noun, { state, succeeded, failed, hit_tokens, missed_tokens, idle_s }) {
-  const tokens = hit_tokens + missed_tokens;
-  const main = tokens
-    ? figure(count(hit_tokens), `tokens not computed (${percent(hit_tokens / tokens)})`) : figure(count(succeeded + failed), noun);
+// Whether one kind of traffic is working.
+function summary(title, noun, { state, succeeded, failed, idle_s }) {
+  const main = figure(count(succeeded + failed), noun);
   const lastUse = idle_s < STEP_MS / 1000 ? "in use now" : `last used ${Math.ceil(idle_s / 60)} min ago`;
   const detail = idle_s == null ? "No use recorded in the last hour" : `${count(succeeded)} succeeded, ${count(failed)} failed; ${lastUse}`;
   return element("section", "card", element("h2", "", title, badge(state)), element("div", "", ...main), element("p", "", detail));
 }
 
-function drawRecent({ recent: [latest], history, nodes, activity }) {
+function savings({ saved_gpu_seconds }) {
+  const main = element("div", "", ...figure(seconds(saved_gpu_seconds), "an estimate"));
+  const detail = element("p", "", "The loaded tokens, at each engine's measured pace");
+  return element("section", "card", element("h2", "", "GPU seconds saved"), main, detail);
+}
+
+function drawRecent({ recent: [latest], history, nodes, activity, models }) {
   const caption = `last ${latest.window_s / 60} min`, timeline = timelineOf(history, latest.window_s * 1000);
   const missing = nodes.filter((node) => node.recent_operations == null).length;
   byId("window").textContent = `Last ${latest.window_s / 60} minutes${missing ? `, without ${missing} of ${nodes.length} nodes` : ""}`;
   byId("summary").replaceChildren(
+    ...(models.some(knowsPace) ? [savings(latest)] : []),
     summary("Engines", "requests", latest.engines),
     summary("Inference", "requests", latest.inference),
     ...(activity.length ? [summary("Services", "requests", latest.services), summary("Tasks", "ended", latest.tasks)] : []),
@@ -200,16 +204,19 @@ function nodeRow(node) {
   return [node.label, badge(node.state), node.role, owned, count(node.slots_followed), ...figures];
 }
 
-// The tokens that engines looked up since the nodes started.
-function modelRows(nodes) {
-  const sums = new Map();
-  for (const { model, service, hit_tokens, missed_tokens } of nodes.flatMap((node) => node.stats?.models ?? [])) {
-    const key = `${service} ${model}`, [, , hit = 0, missed = 0] = sums.get(key) ?? [];
-    sums.set(key, [model, service, hit + hit_tokens, missed + missed_tokens]);
-  }
-  return [...sums.values()].map(([model, service, hit, missed]) => [
-    model, service, bar(hit, hit + missed, percent(hit / (hit + missed || 1))), count(hit), count(missed),
-  ]);
+// A client that does not know its pace has hits, but no seconds.
+const knowsPace = ({ saved_gpu_seconds, hit_tokens }) => saved_gpu_seconds > 0 || !hit_tokens;
+
+function modelRow(row) {
+  const { model, service, saved_gpu_seconds, hit_tokens: hit, missed_tokens: missed } = row;
+  const hitRate = bar(hit, hit + missed, shown(ratio(hit, hit + missed), percent));
+  return [model, service, knowsPace(row) ? seconds(saved_gpu_seconds) : "–", hitRate, count(hit), count(missed)];
+}
+
+function engineRow({ name, state, model, version, client_version, ranks, transport, tokens, last_seen_ms }) {
+  const versions = element("small", "", `${version}, client ${client_version}`);
+  const counts = [tokens.loaded, tokens.computed, tokens.saved].map((value) => shown(value, count));
+  return [name, badge(state), model, versions, count(ranks), transport ?? "–", ...counts, `${count(last_seen_ms / 1000)} s ago`];
 }
 
 function missRow({ model, service, reason, tokens, last_used_s, advice }, all) {
@@ -237,16 +244,18 @@ function clearButton({ name }) {
 }
 
 function draw(overview) {
-  const { cluster, nodes, tiers, services, activity, servers, misses, curve, jobs, findings } = overview;
+  const { cluster, models, engines, nodes, tiers, services, activity, servers, misses, curve, jobs, findings } = overview;
   byId("cluster").textContent = cluster == null ? "standalone node" : `cluster ${cluster}`;
   drawRecent(overview);
-  table("models", ["Model", "Service", "Hit rate", "Hit tokens", "Missed tokens"], modelRows(nodes));
+  table("models", ["Model", "Service", "GPU seconds saved", "Hit rate", "Tokens loaded", "Computed"], models.map(modelRow));
+  table("engines", ["Engine", "State", "Model", "Versions", "Ranks", "Transport", "Tokens loaded", "Computed", "Saved", "Last seen"],
+    engines.map(engineRow));
   table("misses", ["Model", "Service", "Reason", "Missed tokens", "What to change"], misses.map((row) => missRow(row, misses)));
   table("curve", ["Tier", "Capacity", "Of the present", "Hit rate", "Evicted after"], curve.map((point) => [
     point.tier, bytes(point.bytes), `${point.percent} %`, bar(point.hit_rate, 1, percent(point.hit_rate)),
-    shown(point.eviction_age_s, (seconds) => `${count(seconds)} s`),
+    shown(point.eviction_age_s, (age) => `${count(age)} s`),
   ]));
-  table("servers", ["Server", "State", "Active", "Pending tokens", "Requests", "Hit rate"], servers.map((server) => [
+  table("servers", ["Server", "State", "Active", "Pending tokens", "Requests", "Cached by any tier"], servers.map((server) => [
     server.name + (server.prefill ? " (prefill)" : ""), badge(server.state), count(server.active), count(server.pending_tokens),
     count(server.requests), bar(server.cached_tokens, server.prompt_tokens, percent(server.cached_tokens / (server.prompt_tokens || 1))),
   ]));

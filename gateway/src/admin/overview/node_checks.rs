@@ -35,6 +35,7 @@ pub(super) async fn findings(
     caching(&mut found, state, stats);
     memory(&mut found, state, stats);
     found.extend(stored_work(state).await);
+    found.extend(super::engine_checks::refused(state));
     found.extend(super::loss_checks::findings(state));
     found.extend(super::redis_checks::findings(state));
     found.extend(super::gpu_checks::findings(gpus, &state.settings.hardware));

@@ -2,12 +2,16 @@
 
 use ultrakv_actors::{GpuShardReport, WriteCounts};
 use ultrakv_base::to_millis;
+use ultrakv_cluster::prompt::EngineStatus;
 use ultrakv_gateway_inference::stats::StatsSnapshot;
 
 use super::{SAMPLE_TIME, node_checks};
 use crate::overview::{Counters, GpuUsage, NodeStats, ServiceActivity, ServiceUsage, TierUsage};
 use crate::state::AppState;
 use crate::telemetry::{latency, services};
+
+/// The engines' part of a node's statistics, which may have 1 MiB in all. It holds about 1 500.
+const ENGINE_BYTES_MAX: usize = 704 << 10;
 
 /// This node's statistics; none if its shards do not respond.
 pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
@@ -36,7 +40,8 @@ pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
         uptime_ms: to_millis(state.stats.uptime.elapsed()),
         counters: counters(state, &stats, &writes),
         history: state.history.read().await,
-        models: cluster.admin().model_lookups(),
+        engines: engines(state),
+        models: cluster.admin().model_savings(),
         misses: cluster.prompts().miss_counts(),
         curve: cluster.prompts().capacity_curve(),
         servers: state
@@ -50,6 +55,17 @@ pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
         services: services.collect(),
         findings: node_checks::findings(state, &stats, &gpus).await,
     })
+}
+
+/// The engines that were seen last, as many as fit.
+fn engines(state: &AppState) -> Vec<EngineStatus> {
+    let mut engines = state.cluster.prompts().engine_statuses();
+    let mut bytes = 0;
+    engines.retain(|engine| {
+        bytes += serde_json::to_vec(engine).map_or(0, |json| json.len());
+        bytes <= ENGINE_BYTES_MAX
+    });
+    engines
 }
 
 async fn activity(state: &AppState) -> Vec<ServiceActivity> {

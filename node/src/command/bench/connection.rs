@@ -20,7 +20,7 @@ use ultrakv_base::{to_u64, to_usize};
 use ultrakv_wire::client::{BODY_BYTES_MAX, CACHED, Chain, HEAD_BYTES, Item, Kind, MAGIC};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::tls;
+use super::{BLOCK_TOKENS, tls};
 use crate::client::one_line;
 use crate::exit::{Failure, Status};
 
@@ -48,6 +48,9 @@ pub(super) struct Member {
 struct Hello {
     node: String,
     local: Option<String>,
+    /// A node of 0.3.0 does not say, and counts as full.
+    #[serde(default)]
+    free: (u64, u64),
 }
 
 #[derive(Deserialize)]
@@ -80,6 +83,9 @@ pub(super) struct Connection {
     /// The stream again, if it is a Unix socket, which can carry file descriptors.
     local: Option<UnixStream>,
     is_registered: bool,
+    /// The bytes and the tokens that the node could take without evicting, when the connection was opened.
+    free: (u64, u64),
+    stored_prompts: u64,
 }
 
 fn no_memory(error: io::Error) -> Failure {
@@ -188,11 +194,14 @@ impl Connection {
             stream,
             local: None,
             is_registered: false,
+            free: (0, 0),
+            stored_prompts: 0,
         };
-        let hello = serde_json::json!({"version": 2, "token": options.token});
+        let hello = serde_json::json!({"version": 2, "token": options.token, "free": true});
         connection.write(&Kind::Hello.frame(hello.to_string().as_bytes()))?;
         let hello: Hello = json(&connection.response()?.1)?;
         connection.node = hello.node;
+        connection.free = hello.free;
         Ok((connection, hello.local))
     }
 
@@ -206,6 +215,15 @@ impl Connection {
                 "TCP"
             },
         )
+    }
+
+    /// Whether the node can take the prompt without evicting. Only a first prompt may take over half of its free memory, which
+    /// engines go on filling.
+    pub(super) fn has_space_for(&self, prompt: &Prompt) -> bool {
+        let (free_bytes, free_tokens) = self.free;
+        let by_bytes = free_bytes / to_u64(prompt.pages.len());
+        let by_tokens = free_tokens / u64::from(prompt.blocks * BLOCK_TOKENS);
+        self.stored_prompts < by_bytes.min(by_tokens).div_ceil(2)
     }
 
     /// Shares the prompt's memory with a local node, once.
@@ -254,6 +272,7 @@ impl Connection {
 
     /// Stores the prompt, and returns the number of blocks that were stored.
     pub(super) fn store(&mut self, prompt: &Prompt) -> Result<u32, Failure> {
+        self.stored_prompts += 1;
         let mut sent = self.request(Kind::Store, prompt, prompt.blocks);
         if !self.local.is_some() {
             for page in prompt.pages.chunks(prompt.block_bytes) {

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use ultrakv_config::{Binds, FlagValue, Plan, PlanRequest};
 
-use super::shape::{self, Found};
+use super::shape;
 use crate::args::PlanArguments;
 use crate::exit::Failure;
 use crate::{format, output, settings};
@@ -19,31 +19,28 @@ struct Planned<'a> {
 /// Runs `config plan`: computes the capacity plan for a model shape and prints it.
 pub(super) fn run(arguments: &PlanArguments) -> Result<(), Failure> {
     let mut sources = settings::sources(&arguments.settings)?;
-    let typed = [
-        ("model.kv_dtype", &arguments.dtype, "--dtype"),
-        ("cache.strategy", &arguments.strategy, "--strategy"),
-    ];
-    for (key, value, flag) in typed {
-        sources.flags.extend(value.as_ref().map(|value| FlagValue {
-            key: key.to_owned(),
+    sources
+        .flags
+        .extend(arguments.strategy.as_ref().map(|value| FlagValue {
+            key: "cache.strategy".to_owned(),
             value: value.clone(),
-            flag: flag.to_owned(),
+            flag: "--strategy".to_owned(),
         }));
-    }
     let loaded = ultrakv_config::load_within(&sources, crate::memory::limit_bytes())
         .map_err(|error| settings::refuse(&error))?;
-    let Found { shape, from } = shape::find(arguments, &loaded)?;
-    let plan = ultrakv_config::plan(&PlanRequest {
-        shape,
-        dtype: loaded.settings.model.kv_dtype,
+    let found = shape::find(arguments, &loaded)?;
+    let mut plan = ultrakv_config::plan(&PlanRequest {
+        shape: found.shape,
+        dtype: arguments.dtype.unwrap_or(found.dtype),
         strategy: loaded.settings.cache.strategy,
         settings: &loaded.settings,
     });
+    plan.warnings.extend(found.warning());
     let planned = Planned {
-        model: &from,
+        model: &found.from,
         plan: &plan,
     };
-    output::result(arguments.output, &planned, || print(&from, &plan))
+    output::result(arguments.output, &planned, || print(&found.from, &plan))
 }
 
 fn print(from: &str, plan: &Plan) -> Result<(), Failure> {

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use serde::Deserialize;
-use ultrakv_config::{Loaded, ModelSource, Shape};
+use ultrakv_config::{KvDtype, Loaded, ModelSource, NumberType, PlanWarning, Shape};
 use ultrakv_model::{BUILT_IN_CONFIG, ReferenceConfig};
 
 use crate::args::PlanArguments;
@@ -20,6 +20,23 @@ pub(crate) struct Found {
     pub(crate) shape: Shape,
     /// A description of where the model shape came from.
     pub(super) from: String,
+    /// The type of its keys and values.
+    pub(crate) dtype: NumberType,
+    /// Its layers with a window or a state, which the shape leaves out.
+    other_layers: u16,
+}
+
+impl Found {
+    pub(crate) fn warning(&self) -> Option<PlanWarning> {
+        (self.other_layers > 0).then(|| PlanWarning {
+            code: "plan.states_not_counted",
+            message: format!(
+                "{} more layers keep a window or a state, which each cached turn adds to these bytes",
+                self.other_layers
+            ),
+            hint: "`python -m ultrakv.check` measures the bytes of a whole prompt".to_owned(),
+        })
+    }
 }
 
 /// The fields of a Hugging Face `config.json` that decide the size of keys and values.
@@ -34,21 +51,60 @@ struct FolderConfig {
     kv_lora_rank: Option<u16>,
     /// With MLA, the size of the positional key that is cached beside the latent vector.
     qk_rope_head_dim: Option<u16>,
+    /// Hybrid models name their layers of full attention in one of these three ways.
+    layer_types: Option<Vec<String>>,
+    full_attention_interval: Option<u16>,
+    linear_attn_config: Option<LinearAttention>,
+}
+
+#[derive(Deserialize)]
+struct LinearAttention {
+    full_attn_layers: Option<Vec<u16>>,
+}
+
+impl FolderConfig {
+    /// The layers that keep pages for every token.
+    fn paged_layers(&self) -> u16 {
+        let is_full = |kind: &&String| ["full_attention", "attention"].contains(&kind.as_str());
+        let by_type = self
+            .layer_types
+            .as_ref()
+            .map(|it| it.iter().filter(is_full).count());
+        let linear = self.linear_attn_config.as_ref();
+        let listed = linear
+            .and_then(|it| it.full_attn_layers.as_ref())
+            .map(Vec::len);
+        let counted = by_type
+            .or(listed)
+            .and_then(|count| u16::try_from(count).ok());
+        let interval = self.full_attention_interval.unwrap_or(1).max(1);
+        // A model with windows alone has the pages of all layers, as far as its prompts fit the window.
+        counted
+            .filter(|count| *count > 0)
+            .unwrap_or(self.num_hidden_layers / interval)
+    }
 }
 
 /// Determines the shape from the arguments and the settings.
 pub(super) fn find(arguments: &PlanArguments, loaded: &Loaded) -> Result<Found, Failure> {
+    let dtype = loaded.settings.model.kv_dtype.into();
     if let Some(folder) = &arguments.model_dir {
-        return of_model(folder);
+        let mut found = of_model(folder)?;
+        if loaded.origins.contains_key("model.kv_dtype") {
+            found.dtype = dtype;
+        }
+        return Ok(found);
     }
     let documented = loaded.shape;
     let typed = [arguments.layers, arguments.kv_heads, arguments.head_size];
     let named = typed.iter().any(Option::is_some)
         || documented.kv_heads.is_some()
         || documented.head_size.is_some();
+    let mut other_layers = 0;
     let (base, mut from) = match &loaded.settings.model.source {
         ModelSource::Folder(folder) => {
             let found = of_model(folder)?;
+            other_layers = found.other_layers;
             (found.shape, found.from)
         }
         // The documented keys never had a number of layers; the table they came with fits a 7B-class model.
@@ -78,7 +134,12 @@ pub(super) fn find(arguments: &PlanArguments, loaded: &Loaded) -> Result<Found, 
     } else if shape != base {
         from.push_str(", with overrides");
     }
-    Ok(Found { shape, from })
+    Ok(Found {
+        shape,
+        from,
+        dtype,
+        other_layers,
+    })
 }
 
 fn reference() -> Shape {
@@ -125,11 +186,19 @@ fn of_config(text: &str, shown: String) -> Result<Found, Failure> {
         ),
     };
     let shape = Shape {
-        layers: config.num_hidden_layers,
+        layers: config.paged_layers(),
         kv_heads,
         head_size,
     };
-    Ok(Found { shape, from: shown })
+    let parts = nested.into_iter().chain([&whole]);
+    let mut names = parts.flat_map(|part| [&part["dtype"], &part["torch_dtype"]]);
+    let dtype = names.find_map(|name| name.as_str()?.parse().ok());
+    Ok(Found {
+        shape,
+        from: shown,
+        dtype: dtype.unwrap_or(KvDtype::Bf16.into()),
+        other_layers: config.num_hidden_layers.saturating_sub(shape.layers),
+    })
 }
 
 #[cfg(test)]
@@ -162,5 +231,33 @@ mod tests {
         let numbers = write(latent).map(|shape| 2 * shape.kv_heads * shape.head_size);
         assert_eq!(numbers, Ok(576));
         assert_eq!(write("{}"), Err(Status::Failed));
+    }
+
+    #[test]
+    fn a_token_has_the_models_own_type_in_its_layers_of_full_attention() {
+        for (fields, layers, number_bytes) in [
+            (r#""torch_dtype": "float32""#, 8, 4),
+            (r#""dtype": "bfloat16", "full_attention_interval": 4"#, 2, 2),
+            (
+                r#""layer_types": ["sliding_attention", "full_attention"]"#,
+                1,
+                2,
+            ),
+            (
+                r#""linear_attn_config": {"full_attn_layers": [3, 6, 8]}"#,
+                3,
+                2,
+            ),
+        ] {
+            let config = format!(
+                r#"{{"num_hidden_layers": 8, "num_attention_heads": 1, "hidden_size": 1, {fields}}}"#
+            );
+            let found = of_config(&config, String::new()).expect(fields);
+            assert_eq!(
+                found.shape.token_bytes(found.dtype),
+                2 * layers * number_bytes
+            );
+            assert_eq!(found.warning().is_some(), layers < 8, "{fields}");
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Draws the dashboard: models, services, charts of hits, throughput and latency, then tiers, nodes, GPUs and findings.
+//! Draws the dashboard: models, engines, services, charts of hits, throughput and latency, then tiers, nodes, GPUs and findings.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -14,8 +14,8 @@ use ultrakv_gateway::overview::Overview;
 use super::chart::{self, Series};
 use super::rates::{Rates, ServiceRates, Traffic, float};
 use super::{
-    curve_cells, describe, gpu_cells, model_cells, node_cells, printable, server_cells,
-    service_cells, summary, usage,
+    curve_cells, describe, engine_cells, gpu_cells, model_cells, node_cells, printable,
+    server_cells, service_cells, summary, usage,
 };
 
 /// The most traffic samples that the dashboard keeps.
@@ -79,6 +79,7 @@ impl Screen {
         let nodes = nodes.collect::<Vec<_>>();
         let gpus = gpu_cells(overview);
         let models = model_cells(overview);
+        let engines = engine_cells(overview);
         let servers = server_cells(overview);
         // The lines and their border; an empty panel is left out.
         let height = |lines: usize| match lines {
@@ -90,6 +91,7 @@ impl Screen {
         let [
             title,
             model_area,
+            engine_area,
             server_area,
             charts,
             service_area,
@@ -101,6 +103,7 @@ impl Screen {
         ] = Layout::vertical([
             Length(1),
             Length(height(models.len().min(MODELS_MAX))),
+            Length(height(engines.len().min(SERVERS_MAX))),
             Length(height(servers.len().min(SERVERS_MAX))),
             Fill(1),
             Length(height(services.len())),
@@ -111,14 +114,9 @@ impl Screen {
             Max(height(overview.findings.len())),
         ])
         .areas(frame.area());
-        let name = overview.cluster.as_deref().unwrap_or("standalone");
-        let (status, colour) = match &self.error {
-            Some(error) => (error.clone(), Color::Red),
-            None => (summary(overview), Color::Cyan),
-        };
-        let text = printable(&format!(" UltraKV {name} | q quits | {status}"));
-        frame.render_widget(Line::styled(text, colour), title);
+        frame.render_widget(self.title(), title);
         frame.render_widget(table("Models", &models, &[]), model_area);
+        frame.render_widget(table("Engines", &engines, &[]), engine_area);
         frame.render_widget(table("Model servers", &servers, &[]), server_area);
         frame.render_widget(table("Services", &services, &COLOURS), service_area);
         self.charts(frame, charts);
@@ -127,6 +125,16 @@ impl Screen {
         frame.render_widget(table("GPUs", &gpus, &[]), gpu_area);
         frame.render_widget(table("Hit rate by capacity", &curve, &[]), curve_area);
         self.findings(frame, findings);
+    }
+
+    fn title(&self) -> Line<'static> {
+        let name = self.latest.cluster.as_deref().unwrap_or("standalone");
+        let (status, colour) = match &self.error {
+            Some(error) => (error.clone(), Color::Red),
+            None => (summary(&self.latest), Color::Cyan),
+        };
+        let text = printable(&format!(" UltraKV {name} | q quits | {status}"));
+        Line::styled(text, colour)
     }
 
     fn findings(&self, frame: &mut Frame<'_>, area: Rect) {

@@ -127,6 +127,13 @@ impl Users {
         self.chunks.iter().flat_map(|chunk| chunk.iter())
     }
 
+    /// The later records, the newest first.
+    fn records_after(&self, after: After) -> impl Iterator<Item = &Record> {
+        let newest_first = self.records().rev();
+        let by_position = newest_first.take_while(move |it| Some(it.position) > after.position);
+        by_position.filter(move |it| after.position.is_some() || it.at_unix_ms >= after.unix_ms)
+    }
+
     /// Removes a user's record, and returns its time.
     fn remove(&mut self, nonce: &[u8; 16]) -> Option<u64> {
         let removed = self.chunks.iter_mut().rev().find_map(|chunk| {
@@ -302,6 +309,23 @@ impl UserErasures {
         salts.collect()
     }
 
+    /// The salts of a service's later records, the newest first.
+    pub(super) fn salts_after(&self, secret: Secret, after: After) -> impl Iterator<Item = String> {
+        let cipher = Cipher::new(secret);
+        let users = self.0.get(&owner(secret)).into_iter();
+        let records = users.flat_map(move |users| users.records_after(after));
+        records.filter_map(move |record| record.open(&cipher))
+    }
+
+    /// Whether a later record was dropped, or is of a service that is gone.
+    pub(super) fn has_lost(&self, services: &Services, after: After) -> bool {
+        let owners = Vec::from_iter(services.iter().map(|(.., it)| owner(it.secret())));
+        self.0.iter().any(|(owner, users)| {
+            let is_orphan = !owners.contains(owner) && users.records_after(after).next().is_some();
+            is_orphan || users.dropped_unix_ms >= Some(after.unix_ms)
+        })
+    }
+
     /// The names that an archive with these keys has for a service's users who may have been erased after it was begun, and whether
     /// those are all.
     #[must_use]
@@ -334,6 +358,15 @@ impl UserErasures {
     }
 }
 
+/// How far an engine has read the erasures.
+#[derive(Clone, Copy, Debug)]
+pub struct After {
+    /// Its position, if that is one of this log.
+    pub position: Option<u64>,
+    /// It has read all records from before this time.
+    pub unix_ms: u64,
+}
+
 /// Identifies one record of an erasure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErasureMark([u8; 16], u64, u64);
@@ -363,12 +396,17 @@ fn unnamed_keys(keyring: &Keyring) -> impl Iterator<Item = KeySource> {
     all.filter(|keys| !keys.secret.has_named_salts())
 }
 
+/// The salts that stand for a service's user on model servers.
+pub(super) fn server_salts(keyring: &Keyring, cache_salt: &str) -> impl Iterator<Item = String> {
+    let named = keyring.key_source().server_salt(cache_salt);
+    let unnamed = unnamed_keys(keyring).map(|keys| keys.unnamed_salt(cache_salt));
+    std::iter::once(named).chain(unnamed)
+}
+
 /// The blocks of a service's user: the service's own, and those in any domain under the salts that stand for it on model servers.
 pub(super) fn erasures(keyring: &Keyring, cache_salt: &str) -> Vec<Erasure> {
     let own = Erasure::new(user_of(cache_salt), Some(keyring.tag(keyring.generation)));
-    let named = keyring.key_source().server_salt(cache_salt);
-    let unnamed = unnamed_keys(keyring).map(|keys| keys.unnamed_salt(cache_salt));
-    let salts = std::iter::once(named).chain(unnamed);
+    let salts = server_salts(keyring, cache_salt);
     let on_servers = salts.map(|salt| Erasure::new(UserId::of(&salt), None));
     std::iter::once(own).chain(on_servers).collect()
 }

@@ -26,6 +26,8 @@ pub(super) struct Engine {
     /// The tokens that one rank's prefix cache holds in GPU memory.
     pub(super) cache_tokens: Option<u64>,
     pub(super) half: Option<Half>,
+    /// The id that its connector gives in its metrics and in its reports.
+    pub(super) server_id: Option<u64>,
 }
 
 impl Default for Engine {
@@ -34,6 +36,7 @@ impl Default for Engine {
             ranks: 1,
             cache_tokens: None,
             half: None,
+            server_id: None,
         }
     }
 }
@@ -52,6 +55,7 @@ impl Engine {
                 let metrics = metrics(target).await?;
                 engine.ranks = generated_by_rank(&metrics).len();
                 engine.cache_tokens = cache_tokens(&metrics);
+                engine.server_id = server_id(&metrics);
             }
             "sglang" => {
                 let (status, body) = target.peek_with_status("/server_info").await?;
@@ -103,6 +107,11 @@ fn cache_tokens(metrics: &str) -> Option<u64> {
         return Some(0);
     }
     label(labels, "kv_cache_size_tokens")?.parse().ok()
+}
+
+fn server_id(metrics: &str) -> Option<u64> {
+    let (labels, _) = samples(metrics, "vllm:ultrakv_server_info").next()?;
+    u64::from_str_radix(label(labels, "server_id")?, 16).ok()
 }
 
 /// The tokens that each rank of a vLLM has generated. Other servers have none.

@@ -58,6 +58,11 @@ pub struct ServerReport {
     pub prefill: bool,
     /// The models that the server lists.
     pub models: Vec<String>,
+    /// Its data-parallel ranks, each of which is an engine.
+    pub ranks: usize,
+    /// The `server_id` with which its engines report, if it has the connector.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub server_id: Option<String>,
     /// The requests in progress on the model server, from all nodes.
     pub active: u32,
     /// The estimated uncached tokens of the requests that are waiting for their first token.
@@ -308,11 +313,14 @@ impl Server {
             .iter()
             .map(|it| it.name.clone())
             .collect();
+        let engine = self.engine();
         ServerReport {
             name: self.name.clone(),
             state: state.to_owned(),
             prefill: self.is_prefill,
             models,
+            ranks: engine.ranks,
+            server_id: engine.server_id.map(|id| format!("{id:016x}")),
             active: load.active,
             pending_tokens: load.pending / 4,
             ..self.state.counts.lock().clone()

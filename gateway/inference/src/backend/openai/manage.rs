@@ -91,7 +91,7 @@ impl Servers {
         }
         self.fleet.update_target_circuits();
         let servers = self.fleet.servers.load_full();
-        let has_lookups = !cluster.admin().model_lookups().is_empty();
+        let has_lookups = !cluster.admin().model_savings().is_empty();
         // A server that stopped has lost its cache.
         let running = servers.iter().filter(|it| it.listing().is_current);
         let cache_tokens: BTreeMap<u64, Option<u64>> = running
