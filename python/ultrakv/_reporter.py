@@ -86,10 +86,10 @@ class Reporter:
             pause = INTERVAL_SECONDS if self._cursor == cursor else _PAUSE_SECONDS_MIN
             self._stopped.wait(began + pause - monotonic())
 
-    def _send(self, seconds: float, *, has_stopped: bool = False) -> Any:
+    def _send(self, seconds: float) -> Any:
         def send(connection: Connection) -> Any:
             report = {
-                "engine": self._identity | self._describe() | {"has_stopped": has_stopped},
+                "engine": self._identity | self._describe() | {"has_stopped": self._stopped.is_set()},
                 "counts": self._take_counts(),
                 "cursor": self._cursor,
                 "age_ms": round(1000 * (monotonic() - self._cursor_at)),
@@ -112,5 +112,5 @@ class Reporter:
             return
         self._stopped.set()
         with contextlib.suppress(UltraKVError):
-            self._send(_STOP_SECONDS, has_stopped=True)
+            self._send(_STOP_SECONDS)
         self._client.close()
