@@ -188,19 +188,18 @@ def test_the_capacity_curve_adds_the_caches_of_engines_that_save_late(binary, co
         cache = client.namespace("m", tokens=16)
         chains = [chain(BLOCKS) for _ in range(24)]
 
-        def predicted(held_bytes):
+        def predicted(held_bytes, percent):
             prompts.report(client, held_bytes=held_bytes)
             # The curve samples blocks at random. With so many rounds, the first one's misses stay far below the threshold.
             for keys in chains * 10:
                 cache.lookup(keys)
                 cache.store(keys, PAYLOAD)
-            wait_until(lambda: prompts.missed(node).total() >= 24 * BLOCKS * 16, "the reports")
-            name = 'ultrakv_predicted_hit_ratio{tier="host",percent="%d"}'
-            wait_until(lambda: testbed.metric(node, name % 400) > 0.7, "the curve")
-            return testbed.metric(node, name % 100)
+            return testbed.metric(node, f'ultrakv_predicted_hit_ratio{{tier="host",percent="{percent}"}}')
 
-        assert predicted(0) < 0.1
-        wait_until(lambda: predicted(8 * MIB) > 0.7, "the engine's cache to count")
+        wait_until(lambda: predicted(0, 400) > 0.7, "the curve")
+        assert predicted(0, 100) < 0.1
+        # The curve starts again when the size reaches the observer, so the traffic must go on.
+        wait_until(lambda: predicted(8 * MIB, 100) > 0.7, "the engine's cache to count")
 
 
 def test_a_wrong_hold_is_refused(client):

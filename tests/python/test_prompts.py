@@ -26,7 +26,8 @@ def test_a_changed_prompt_is_named_and_no_tenant_learns_of_another(binary, start
     wait_until(lambda: set(missed(node)) >= {"never_seen", "prompt_changed", "other_weights"}, "the reasons")
     assert set(missed(node, "other")) == {"never_seen"}
     table = command(binary, node, "stats").stdout
-    assert table.index("never seen") < table.index("prompt changed") < table.index("move timestamps") and " other  " not in table
+    assert table.index("never seen") < table.index("prompt changed") < table.index("move timestamps")
+    assert {row["service"] for row in json.loads(node.get("/api/v1/kv-cache/stats")[1])["misses"]} == {"default"}
 
 
 def test_the_reasons_of_a_client_add_up_and_give_a_curve_and_a_trace(binary, connect, tmp_path):
