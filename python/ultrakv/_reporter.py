@@ -16,7 +16,7 @@ from typing import Any
 from ._connection import Connection
 from ._options import EngineOptions
 from ._version import __version__
-from .errors import UltraKVError
+from .errors import RequestError, UltraKVError
 
 logger = logging.getLogger("ultrakv")
 
@@ -68,14 +68,19 @@ class Reporter:
         self._cursor_at = monotonic()
         self._error_code: str | None = None
         self._stopped = threading.Event()
-        threading.Thread(target=self._run, name="ultrakv-report", daemon=True).start()
+        # The socket on which the thread awaits a response.
+        self._awaited: socket.socket | None = None
+        self._lock = threading.Lock()
+        self._thread = threading.Thread(target=self._run, name="ultrakv-report", daemon=True)
+        self._thread.start()
 
     def _run(self) -> None:
         while not self._stopped.is_set():
             began = monotonic()
             cursor = self._cursor
             try:
-                self._follow(self._send(2 * INTERVAL_SECONDS), began)
+                response = self._client._cluster.run(None, self._send_until_stopped, began + 2 * INTERVAL_SECONDS)
+                self._follow(response, began)
                 self._error_code = None
             except Exception as error:  # Without this thread, the engine would miss erasures.
                 code = getattr(error, "code", type(error).__name__)
@@ -86,17 +91,26 @@ class Reporter:
             pause = INTERVAL_SECONDS if self._cursor == cursor else _PAUSE_SECONDS_MIN
             self._stopped.wait(began + pause - monotonic())
 
-    def _send(self, seconds: float) -> Any:
-        def send(connection: Connection) -> Any:
-            report = {
-                "engine": self._identity | self._describe() | {"has_stopped": self._stopped.is_set()},
-                "counts": self._take_counts(),
-                "cursor": self._cursor,
-                "age_ms": round(1000 * (monotonic() - self._cursor_at)),
-            }
-            return connection.report(report)
+    def _send(self, connection: Connection) -> Any:
+        report = {
+            "engine": self._identity | self._describe() | {"has_stopped": self._stopped.is_set()},
+            "counts": self._take_counts(),
+            "cursor": self._cursor,
+            "age_ms": round(1000 * (monotonic() - self._cursor_at)),
+        }
+        return connection.report(report)
 
-        return self._client._cluster.run(None, send, monotonic() + seconds)
+    def _send_until_stopped(self, connection: Connection) -> Any:
+        """`close` breaks the wait for the response, which is then no failure of the node."""
+        with self._lock:
+            self._awaited = connection.stream.socket
+        try:
+            return self._send(connection)
+        finally:
+            with self._lock:
+                self._awaited = None
+            if self._stopped.is_set():
+                raise RequestError("client_closed", "the reporter is closed")
 
     def _follow(self, response: Any, sent_at: float) -> None:
         if not self._erase or not response or not response["cursor"]:
@@ -111,6 +125,11 @@ class Reporter:
         if self._stopped.is_set():
             return
         self._stopped.set()
+        with self._lock, contextlib.suppress(OSError):
+            if self._awaited:
+                # The method of a TLS socket would also drop the state that the thread is using.
+                socket.socket.shutdown(self._awaited, socket.SHUT_RD)
+        self._thread.join(_STOP_SECONDS)
         with contextlib.suppress(UltraKVError):
-            self._send(_STOP_SECONDS)
+            self._client._cluster.run(None, self._send, monotonic() + _STOP_SECONDS)
         self._client.close()
