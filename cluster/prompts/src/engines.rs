@@ -188,7 +188,7 @@ impl Prompts {
         report: EngineReport,
         cursor: Option<&EngineCursor>,
     ) {
-        let position = cursor.and_then(|it| self.position_of(it));
+        let position = cursor.and_then(|it| self.position_of(service, it));
         let now = self.node.clock.now();
         self.engines.record(service, report, position, now);
     }

@@ -24,7 +24,7 @@ const CLOCK_SKEW_MS: u64 = 60_000;
 /// A position in a log of deletions. Engines pass it back unread.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineCursor {
-    /// The cluster, or the standalone node.
+    /// The cluster, or the data folder of a standalone node.
     log: String,
     /// A standalone node counts positions anew in each run.
     run: Option<String>,
@@ -34,7 +34,7 @@ pub struct EngineCursor {
 /// The erasures that an engine has yet to apply.
 #[derive(Debug)]
 pub struct ErasedSalts {
-    /// The position after them; `None` while this node has joined no cluster.
+    /// The position after them; `None` while this node has joined no cluster, or lacks the service.
     pub cursor: Option<EngineCursor>,
     /// `None` if the engine must drop the pages of all users.
     pub salts: Option<Vec<String>>,
@@ -78,11 +78,13 @@ impl Row {
 }
 
 impl Prompts {
-    fn log_end(&self, view: &View) -> Option<EngineCursor> {
+    fn log_end(&self, view: &View, service: &str) -> Option<EngineCursor> {
+        let (_, keyring) = view.services().find(service)?;
         let position = view.deletions_end();
         Some(match self.node.earlier_erasures {
             Some(_) => EngineCursor {
-                log: self.node.me.to_string(),
+                // Such a node has a new id in each run, but its folder keeps the services' secrets.
+                log: format!("{:016x}", keyring.key_source().salt_prefix().service),
                 run: Some(self.node.boot.to_string()),
                 position,
             },
@@ -95,8 +97,8 @@ impl Prompts {
     }
 
     /// A cursor's position, if it is one of this node's log.
-    pub(super) fn position_of(&self, cursor: &EngineCursor) -> Option<u64> {
-        let end = self.log_end(&self.node.consensus.view())?;
+    pub(super) fn position_of(&self, service: &str, cursor: &EngineCursor) -> Option<u64> {
+        let end = self.log_end(&self.node.consensus.view(), service)?;
         (end.log == cursor.log && end.run == cursor.run).then_some(cursor.position)
     }
 
@@ -110,7 +112,7 @@ impl Prompts {
     ) -> ErasedSalts {
         let now_unix_ms = self.node.clock.unix().0;
         let after = After {
-            position: cursor.and_then(|it| self.position_of(it)),
+            position: cursor.and_then(|it| self.position_of(service, it)),
             unix_ms: now_unix_ms.saturating_sub(age_ms.saturating_add(CLOCK_SKEW_MS)),
         };
         if let Some(position) = after.position {
@@ -132,11 +134,12 @@ impl Prompts {
         after: After,
     ) -> ErasedSalts {
         let view = self.node.consensus.view();
-        let end = self.log_end(&view);
+        let end = self.log_end(&view, service);
+        let unchanged = cursor.filter(|_| end.is_some());
         // This node may be behind the one that gave out the cursor.
         let Some(end) = end.filter(|end| Some(end.position) > after.position) else {
             return ErasedSalts {
-                cursor: cursor.cloned(),
+                cursor: unchanged.cloned(),
                 salts: Some(Vec::new()),
             };
         };
