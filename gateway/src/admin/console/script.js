@@ -175,7 +175,7 @@ function drawRecent({ recent: [latest], history, nodes, activity, models }) {
   const missing = nodes.filter((node) => node.recent_operations == null).length;
   byId("window").textContent = `Last ${latest.window_s / 60} minutes${missing ? `, without ${missing} of ${nodes.length} nodes` : ""}`;
   byId("summary").replaceChildren(
-    ...(models.some(knowsPace) ? [savings(latest)] : []),
+    ...(knowsSavings(models) ? [savings(latest)] : []),
     summary("Engines", "requests", latest.engines),
     summary("Inference", "requests", latest.inference),
     ...(activity.length ? [summary("Services", "requests", latest.services), summary("Tasks", "ended", latest.tasks)] : []),
@@ -206,6 +206,7 @@ function nodeRow(node) {
 
 // A client that does not know its pace has hits, but no seconds.
 const knowsPace = ({ saved_gpu_seconds, hit_tokens }) => saved_gpu_seconds > 0 || !hit_tokens;
+const knowsSavings = (models) => models.some((row) => row.saved_gpu_seconds > 0) || (models.length > 0 && models.every(knowsPace));
 
 function modelRow(row) {
   const { model, service, saved_gpu_seconds, hit_tokens: hit, missed_tokens: missed } = row;

@@ -58,10 +58,10 @@ struct Traffic {
 
 impl ClusterStats {
     pub(super) fn print(&self) -> Result<(), Failure> {
-        let is_known = self
-            .models
-            .iter()
-            .any(|it| it.known_gpu_seconds().is_some());
+        // A row without hits must not make the unknown savings of the others read as none.
+        let has_seconds = self.models.iter().any(|it| it.saved_gpu_seconds > 0.0);
+        let has_hits = self.models.iter().any(|it| it.hit_tokens > 0);
+        let is_known = has_seconds || !has_hits && !self.models.is_empty();
         if is_known && let Some(period) = self.recent.first() {
             output::data(&format!(
                 "GPU seconds saved in the last {} minutes: {:.1}, by the engines' estimate",
