@@ -260,7 +260,7 @@ def matrix(binary, cells, timeouts=None):
 
     with contextlib.ExitStack() as stack:
         disks = {name: stack.enter_context(faulty_disk.mounted(256 * MIB)) for name in [*FOLDERS, "other blocks"]}
-        settings = persistence.settings(4 * MIB, DISK_BYTES) | resp.SETTINGS
+        settings = persistence.without_write_budget(persistence.settings(4 * MIB, DISK_BYTES)) | resp.SETTINGS
         settings |= {"services": {"default": {"ack": "disk"}}, "cluster": timeouts or {}}
         paths = {"path": str(disks["main"].cache), "block_paths": [str(disks[name].cache) for name in ("blocks", "other blocks")]}
         overrides = {0: {"persistence": settings["persistence"] | paths}}

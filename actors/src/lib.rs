@@ -64,7 +64,7 @@ pub use handle::{
 };
 pub use memory_folder::{MemoryFolder, MemoryFolderError};
 pub use node::{Node, StartError, StopReason};
-pub use persistence::{Disk, MainFolder};
+pub use persistence::{Disk, MainFolder, ReadTimes};
 pub use plan::{NodePlan, UnknownPolicy};
 pub use prefetch::{
     PrefetchHandle, PrefetchLocation, PrefetchReport, PrefetchSink,

@@ -85,6 +85,9 @@ pub enum RetainError {
     /// The node that holds the blocks cannot retain them now.
     #[error("the node that holds the blocks did not respond, or cannot write its disk")]
     Unavailable,
+    /// The disk's write budget is used up.
+    #[error("the node has written as much to its disk as its daily budget allows")]
+    WriteBudget,
 }
 
 impl RetainError {
@@ -96,6 +99,7 @@ impl RetainError {
             Self::Full => "retention_full",
             Self::NotCached => "retention_not_cached",
             Self::Unavailable => "retention_unavailable",
+            Self::WriteBudget => "retention_write_budget",
         }
     }
 }

@@ -92,6 +92,8 @@ pub struct BlockUses {
     pub hits: u8,
     /// The requests since its last use.
     pub age: u32,
+    /// Which of the requests that extended its chain stored the block, from 1; 0 if that is unknown.
+    pub turn: u8,
 }
 
 /// A block that is not stored yet and needs another to be evicted.

@@ -46,6 +46,8 @@ pub(crate) enum File {
     Mounts,
     /// How far the tier has applied its cluster's log of deletions.
     Cursor,
+    /// How much of its disk's write budget a block folder has spent.
+    Wear,
     /// The index of the blocks in a memory folder.
     MemoryIndex,
 }
@@ -71,6 +73,7 @@ impl File {
             Self::Retained => "retained".to_owned(),
             Self::Mounts => "mounts".to_owned(),
             Self::Cursor => "cursor".to_owned(),
+            Self::Wear => "wear".to_owned(),
             Self::MemoryIndex => crate::memory_index::FILE_NAME.to_owned(),
         }
     }
@@ -89,6 +92,7 @@ impl File {
             Self::Retained,
             Self::Mounts,
             Self::Cursor,
+            Self::Wear,
         ];
         candidates.into_iter().find(|file| file.name() == name)
     }
@@ -106,6 +110,7 @@ impl File {
             Self::Retained => (b"UKVRETAI", 0),
             Self::Mounts => (b"UKVMOUNT", 0),
             Self::Cursor => (b"UKVCURSR", 0),
+            Self::Wear => (b"UKVWEARS", 0),
             Self::MemoryIndex => (b"UKVMEMRY", 0),
         };
         let mut bytes = magic.to_vec();

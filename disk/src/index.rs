@@ -10,13 +10,16 @@ use ultrakv_wire::DomainTag;
 
 use crate::format::{Position, ROW_BYTES, Record};
 
+/// The start of a domain's tag, by which the index tells domains apart.
+pub(crate) type DomainPrefix = [u8; 8];
+
 /// The metadata of a block that is held in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Summary {
     pub(crate) key: BlockKey,
     /// When the block expires; `u64::MAX` for never.
     pub expires_unix_ms: u64,
-    domain: [u8; 8],
+    pub(crate) domain: DomainPrefix,
     checksum: [u8; 4],
     /// The offset of the block's payload in its segment's blocks file.
     pub(crate) offset: u32,
@@ -50,6 +53,16 @@ impl Summary {
         domain.0.starts_with(&self.domain)
     }
 
+    /// Whether the block has left the queue, so that reading it takes the disk.
+    pub const fn is_written(&self) -> bool {
+        self.offset > 0
+    }
+
+    /// The bytes of the block's payload and row.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        u64::from(self.length) + to_u64(ROW_BYTES)
+    }
+
     /// Whether the block was stored with the flag [`Record::UNLISTED`].
     pub const fn is_unlisted(&self) -> bool {
         self.slot & Record::UNLISTED != 0
@@ -71,6 +84,27 @@ pub(crate) fn prefix<const N: usize>(bytes: &[u8]) -> [u8; N] {
     bytes.first_chunk().copied().debug_unwrap_or([0; N])
 }
 
+/// The stored bytes of each domain's blocks.
+#[derive(Debug, Default)]
+pub(crate) struct DomainBytes(BTreeMap<DomainPrefix, u64>);
+
+impl DomainBytes {
+    pub(crate) fn of(&self, domain: &DomainPrefix) -> u64 {
+        self.0.get(domain).copied().unwrap_or(0)
+    }
+
+    fn add(&mut self, block: &Summary) {
+        *self.0.entry(block.domain).or_default() += block.stored_bytes();
+    }
+
+    fn remove(&mut self, block: &Summary) {
+        match self.of(&block.domain).saturating_sub(block.stored_bytes()) {
+            0 => self.0.remove(&block.domain),
+            left => self.0.insert(block.domain, left),
+        };
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Segment {
     /// The combined length of the segment's blocks file and index file.
@@ -78,6 +112,7 @@ pub(crate) struct Segment {
     /// The summary of each block in the segment; `None` for rows that are erased, damaged, expired or replaced.
     pub(crate) rows: Vec<Option<Summary>>,
     pub(crate) live_rows: u32,
+    pub(crate) live_bytes: DomainBytes,
     /// The number of rows without a block when the segment was last scrubbed in this run.
     pub(crate) scrubbed_rows: Option<usize>,
     /// A lower bound on the expiry times of the segment's blocks.
@@ -99,6 +134,7 @@ pub(crate) struct Index {
     pub(crate) blocks: u64,
     /// The total length of all segments, in bytes.
     pub(crate) bytes: u64,
+    pub(crate) live_bytes: DomainBytes,
 }
 
 impl Default for Index {
@@ -111,6 +147,7 @@ impl Default for Index {
             cursor_max: u32::MAX,
             blocks: 0,
             bytes: 0,
+            live_bytes: DomainBytes::default(),
         }
     }
 }
@@ -177,7 +214,7 @@ impl Index {
             return false;
         };
         let used = segment.rows.iter().flatten().filter(|row| row.credits > 0);
-        let used = used.map(|row| u64::from(row.length) + to_u64(ROW_BYTES));
+        let used = used.map(Summary::stored_bytes);
         if used.sum::<u64>() < segment.bytes / 2 {
             return false;
         }
@@ -230,6 +267,8 @@ impl Index {
             return;
         };
         segment.live_rows += 1;
+        segment.live_bytes.add(&summary);
+        self.live_bytes.add(&summary);
         segment.expires_unix_ms = segment.expires_unix_ms.min(summary.expires_unix_ms);
         self.blocks += 1;
         let (table, hash) = locate(&summary.key);
@@ -246,6 +285,8 @@ impl Index {
         let segment = self.segments.get_mut(&position.segment)?;
         let summary = segment.rows.get_mut(to_usize(position.row))?.take()?;
         segment.live_rows -= 1;
+        segment.live_bytes.remove(&summary);
+        self.live_bytes.remove(&summary);
         self.blocks -= 1;
         let (table, hash) = locate(&summary.key);
         let found = self.tables.get_mut(table)?;

@@ -35,5 +35,11 @@ pub use journal::{Compaction, Damage, Journal};
 pub use missed::Deletion;
 pub use mounts::Mounts;
 pub use storage::{Folder, Storage};
-pub use store::{Observer, OpenError, Report, Status, Store};
-pub use stores::{Member, Stores, TierPlan};
+pub use store::{Claim, Observer, OpenError, Report, Share, Status, Store, Worth};
+pub use stores::{Declined, Member, Stores, TierPlan};
+
+/// `value × numerator / denominator`; 0 if the denominator is.
+fn scale(value: u64, numerator: u64, denominator: u64) -> u64 {
+    let quotient = (u128::from(value) * u128::from(numerator)).checked_div(denominator.into());
+    u64::try_from(quotient.unwrap_or(0)).unwrap_or(u64::MAX)
+}

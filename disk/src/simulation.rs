@@ -9,6 +9,9 @@ use ultrakv_base::{to_u64, to_usize};
 
 use crate::storage::Storage;
 
+/// The size of a simulated device. A lower capacity stands for the files of other programs.
+const DEVICE_BYTES: u64 = 1 << 40;
+
 /// A simulated folder.
 #[derive(Debug, Default)]
 pub struct Simulated {
@@ -62,7 +65,7 @@ impl Disk {
     fn free_bytes(&self) -> u64 {
         let used = self.files.values().map(|file| to_u64(file.current.len()));
         self.capacity_bytes
-            .unwrap_or(1 << 40)
+            .unwrap_or(DEVICE_BYTES)
             .saturating_sub(used.sum())
     }
 }
@@ -138,6 +141,10 @@ impl Storage for Simulated {
 
     fn free_bytes(&self) -> io::Result<u64> {
         Ok(self.disk.lock().free_bytes())
+    }
+
+    fn total_bytes(&self) -> io::Result<u64> {
+        Ok(DEVICE_BYTES)
     }
 
     fn read(&self, name: &str, offset: u64, buffer: &mut [u8]) -> io::Result<()> {

@@ -48,6 +48,9 @@ pub trait Storage: Debug + Send + Sync {
     /// The bytes that can still be written.
     fn free_bytes(&self) -> io::Result<u64>;
 
+    /// The size of the device.
+    fn total_bytes(&self) -> io::Result<u64>;
+
     /// Fills `buffer`, or fails.
     fn read(&self, name: &str, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
@@ -116,6 +119,10 @@ impl Storage for Absent {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
+        not_open()
+    }
+
+    fn total_bytes(&self) -> io::Result<u64> {
         not_open()
     }
 
@@ -250,6 +257,11 @@ impl Storage for Folder {
     fn free_bytes(&self) -> io::Result<u64> {
         let usage = self.directory.with(|it| Ok(rustix::fs::fstatvfs(it)?))?;
         Ok(usage.f_bavail.saturating_mul(usage.f_frsize))
+    }
+
+    fn total_bytes(&self) -> io::Result<u64> {
+        let usage = self.directory.with(|it| Ok(rustix::fs::fstatvfs(it)?))?;
+        Ok(usage.f_blocks.saturating_mul(usage.f_frsize))
     }
 
     fn read(&self, name: &str, offset: u64, buffer: &mut [u8]) -> io::Result<()> {

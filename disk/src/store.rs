@@ -6,8 +6,11 @@
 mod health;
 mod open;
 mod read;
+mod reclaim;
 mod recover;
 mod scrub;
+mod share;
+mod wear;
 mod write;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -25,10 +28,13 @@ use health::Calls;
 pub(crate) use health::Trust;
 pub use open::OpenError;
 use recover::Faults;
+pub use share::Share;
+use wear::Wear;
+pub use wear::Worth;
 use write::Writer;
 
 use crate::format::{PAYLOAD_BYTES_MAX, Position, Record};
-use crate::index::{Index, Summary};
+use crate::index::{DomainPrefix, Index, Summary};
 use crate::missed::Missed;
 use crate::storage::Storage;
 
@@ -47,6 +53,21 @@ pub trait Observer: Debug + Send + Sync {
     /// Whether a block must outlast the reclamation of its segment.
     fn is_retained(&self, _key: &BlockKey) -> bool {
         false
+    }
+}
+
+/// What entitles a block to a write.
+#[derive(Clone, Copy, Debug)]
+pub struct Claim {
+    /// The block's worth, as far as the caller knows it.
+    pub worth: Worth,
+    /// The share of the tier that the block's domain may fill; `None` for all of it.
+    pub share: Option<Share>,
+}
+
+impl From<Worth> for Claim {
+    fn from(worth: Worth) -> Self {
+        Self { worth, share: None }
     }
 }
 
@@ -88,7 +109,15 @@ pub struct Report {
     pub read_bytes: u64,
     /// Bytes written to disk, including blocks kept from reclaimed segments.
     pub written_bytes: u64,
-    /// Blocks that left memory without being written to disk.
+    /// The bytes that may be written in a day.
+    pub write_budget_bytes: u64,
+    /// The part of those that is not spent.
+    pub write_budget_left_bytes: u64,
+    /// Blocks that the write budget did not allow.
+    pub declined: u64,
+    /// Those of them that were stored again, and so would have been hits.
+    pub declined_returns: u64,
+    /// Blocks that left memory without being written, because the disk was too slow or had failed.
     pub dropped: u64,
     /// Blocks evicted from disk to stay within the budget.
     pub evicted: u64,
@@ -131,6 +160,9 @@ struct State {
     erasures: BTreeMap<Position, BlockKey>,
     observer: Option<Arc<dyn Observer>>,
     report: Report,
+    wear: Wear,
+    /// The share of each domain that had one when it last offered a block.
+    shares: BTreeMap<DomainPrefix, Share>,
     trust: Trust,
     /// The deletions that the files may lack. Their blocks are left out when the index is loaded.
     missed: Arc<Missed>,
@@ -317,6 +349,8 @@ impl Store {
             },
             used_bytes: state.index.bytes,
             queued_blocks: to_u64(state.queued.len()),
+            write_budget_bytes: state.wear.day_bytes,
+            write_budget_left_bytes: state.wear.left_bytes(),
             ..state.report.clone()
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! Folder 0 is the main one, which has the state file and the entry log.
 
+mod admission;
 mod budget;
 mod deletions;
 mod member;
@@ -14,6 +15,7 @@ use parking_lot::Mutex;
 use ultrakv_base::to_usize;
 use ultrakv_cache::BlockKey;
 
+use admission::Marks;
 use deletions::FolderList;
 pub use member::Member;
 use placement::Placement;
@@ -21,7 +23,7 @@ use placement::Placement;
 use crate::format::Record;
 use crate::index::Summary;
 use crate::missed::Deletion;
-use crate::store::{Report, Status, Store, Trust};
+use crate::store::{Claim, Report, Status, Store, Trust, Worth};
 
 /// How a tier uses its block folders.
 #[derive(Clone, Copy, Debug, Default)]
@@ -32,7 +34,13 @@ pub struct TierPlan {
     pub available_percent: Option<u64>,
     /// Whether each chain is spread over all folders, instead of staying in one.
     pub is_striped: bool,
+    /// The bytes that may be written to each disk in a day; `None` for the disk's size.
+    pub write_bytes_per_day: Option<u64>,
 }
+
+/// The write budget did not allow a block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Declined;
 
 /// The blocks in all of a node's folders. Folders are numbered from 0, and other numbers stand for the main folder too.
 #[derive(Debug)]
@@ -45,6 +53,7 @@ pub struct Stores {
     list: FolderList,
     /// Its lock is held while a block is offered, so that only one folder gets it.
     placement: Mutex<Placement>,
+    marks: Mutex<Marks>,
 }
 
 impl Stores {
@@ -62,6 +71,7 @@ impl Stores {
             others,
             plan,
             placement: Mutex::default(),
+            marks: Mutex::default(),
         };
         for member in stores.others.iter().filter(|member| member.is_open()) {
             stores.list.identify(member);
@@ -136,6 +146,22 @@ impl Stores {
             .any(|(_, member)| member.store.is_writable())
     }
 
+    /// The budgets of the folders that are healthy, and whose write budgets admit blocks.
+    pub fn capacity_bytes(&self) -> u64 {
+        self.iter().map(Store::capacity_bytes).sum()
+    }
+
+    /// The most bytes of a kept prompt that a folder's write budget allows now.
+    pub fn keepable_bytes(&self) -> u64 {
+        let writable = self.iter().filter(|store| store.is_writable());
+        let each = writable.map(Store::keepable_bytes);
+        if self.plan.is_striped {
+            each.fold(0, u64::saturating_add)
+        } else {
+            each.max().unwrap_or(0)
+        }
+    }
+
     /// The block with this key, and its folder.
     pub fn find(&self, key: &BlockKey, now_unix_ms: u64) -> Option<(usize, Summary)> {
         let mut stores = self.iter().enumerate();
@@ -163,18 +189,37 @@ impl Stores {
     }
 
     /// As [`Store::offer`]. Returns the folder that has the block to write, if any.
-    pub fn offer(&self, record: Record, payload: Vec<Bytes>, now_unix_ms: u64) -> Option<usize> {
+    ///
+    /// # Errors
+    /// If the block is not worth what is left of the folder's write budget.
+    pub fn offer(
+        &self,
+        record: Record,
+        payload: Vec<Bytes>,
+        mut claim: Claim,
+        now_unix_ms: u64,
+    ) -> Result<Option<usize>, Declined> {
         let mut placement = self.placement.lock();
         let known = self.find(&record.key, now_unix_ms);
         if known.is_some_and(|(_, known)| known.has_checksum(record.header.checksum)) {
             // Its successors left memory just before it, and it must outlast them.
             self.refresh(&record.key);
-            return None;
+            return Ok(None);
+        }
+        if known.is_some() {
+            // It was encoded again, and must not lose the place that it has.
+            claim.worth = if claim.worth < Worth::Kept {
+                Worth::Needed
+            } else {
+                Worth::Owed
+            };
         }
         self.forget(&record.key, now_unix_ms);
         let folder = placement.choose(self, &record, now_unix_ms).unwrap_or(0);
-        self.get(folder).offer(record, payload, now_unix_ms);
-        Some(folder)
+        let store = self.get(folder);
+        self.marks.lock().admit(store, &record, claim)?;
+        store.offer(record, payload, now_unix_ms);
+        Ok(Some(folder))
     }
 
     /// Loads a folder's index without the `deleted` blocks; `None` deletes all. Returns whether none of them can return, once the list
@@ -328,15 +373,13 @@ impl Report {
         self.hits += other.hits;
         self.read_bytes += other.read_bytes;
         self.written_bytes += other.written_bytes;
+        self.write_budget_bytes += other.write_budget_bytes;
+        self.write_budget_left_bytes += other.write_budget_left_bytes;
+        self.declined += other.declined;
+        self.declined_returns += other.declined_returns;
         self.dropped += other.dropped;
         self.evicted += other.evicted;
         self.damaged += other.damaged;
         self.write_errors += other.write_errors;
     }
-}
-
-/// `value × numerator / denominator`; 0 if the denominator is.
-fn scale(value: u64, numerator: u64, denominator: u64) -> u64 {
-    let quotient = (u128::from(value) * u128::from(numerator)).checked_div(denominator.into());
-    u64::try_from(quotient.unwrap_or(0)).unwrap_or(u64::MAX)
 }

@@ -1,5 +1,6 @@
 //! Tests of the store on simulated and real folders.
 
+mod budgets;
 mod faults;
 mod fuzz;
 mod reclaim;
@@ -17,7 +18,7 @@ use ultrakv_wire::DomainTag;
 
 use crate::format::{File, Position};
 use crate::simulation::Simulated;
-use crate::{Folder, OpenError, Record, Status, Storage, Store, VERSION};
+use crate::{Folder, OpenError, Record, Status, Storage, Store, VERSION, Worth};
 
 const NOW: u64 = 1_000;
 const MIB: u64 = 1 << 20;

@@ -55,6 +55,8 @@ class Node:
         self.is_seed = node_id is None
         # Whether its Unix socket is reachable; `None` until that is known.
         self.is_local: bool | None = None
+        # True until a connection shows otherwise.
+        self.may_have_disk = True
         self.idle: list[Connection] = []
         self.reset()
 
@@ -273,6 +275,7 @@ class Cluster:
                 node.close_idle()
         self._learn(tcp.members)
         node.is_local = local is not None
+        node.may_have_disk = (local or tcp).has_disk
         with self._connections_lock:
             self._connections.add(local or tcp)
         if local is None and self._transport != "local":

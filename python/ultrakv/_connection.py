@@ -22,7 +22,7 @@ from . import _memory
 from ._memory import BufferAddresses, Region
 from ._stream import PARTS_MAX, PIECE_BYTES, Bytes, ProtocolError, Stream, TlsStream, frame
 from .errors import AuthenticationError, RequestError, UltraKVError, UnavailableError
-from .keys import Chain, Handle, Location, Member
+from .keys import Chain, DiskPart, DiskRun, Handle, Location, Member
 
 HELLO, REGISTER, UNREGISTER, LOCATE, LOAD, STORE, EXPECT, REPORT = range(1, 9)
 BLOCK = 128
@@ -39,8 +39,10 @@ _REGIONS_MAX = 64
 _SEND_BYTES = 2 << 20
 # The version of a prompt's options that a node of 0.3.0 has, and the later ones that brought each option.
 _PROMPTS_VERSION_MIN = 3
-_PROMPT_VERSIONS = {"spans": 4, "tails": 4, "reported": 6}
+_PROMPT_VERSIONS = {"spans": 4, "tails": 4, "reported": 6, "disk": 6}
 _BEGAN_VERSION = 5
+_DISK_PART = struct.Struct("<II")
+_DISK_RUN = struct.Struct("<IIII")
 _HELD = 0x8000
 _KNOWN = 1
 _NOT_STORED = 2
@@ -147,6 +149,13 @@ class Hello:
         return json.dumps(json.loads(self.body(reread=True)) | {"fallback": reason}).encode()
 
 
+def _split_disk_part(body: bytes) -> tuple[DiskPart, bytes]:
+    wait_us, count = _DISK_PART.unpack_from(body)
+    length = _DISK_PART.size + count * _DISK_RUN.size
+    runs = _DISK_RUN.iter_unpack(body[_DISK_PART.size : length])
+    return DiskPart(wait_us / 1e6, tuple(DiskRun(row, first, end, us / 1e6) for row, first, end, us in runs)), body[length:]
+
+
 class Connection:
     """An authenticated connection. One thread uses it at a time."""
 
@@ -171,6 +180,7 @@ class Connection:
             self.block_bytes_max: int = description["block_bytes_max"]
             self.members = _members(description["nodes"])
             self.has_codecs: bool = description.get("codecs", False)
+            self.has_disk: bool = description.get("disk", False)
             self.parts_max: int = description["parts_max"]
             # The GPUs on which this connection can register pages.
             self.gpus: list[str] = description.get("gpus", []) if self.is_local else []
@@ -296,12 +306,14 @@ class Connection:
         flags = cached * len(query["attachments"]) if query else 0
         flags += len(self._tail_keys(chain))
         rest = body[first + 2 * count :]
-        members = list(map(_members_by_placement(rest[flags:]).__getitem__, placements))
+        has_disk_part = "disk" in chain.prompt and self._prompts_version >= _PROMPT_VERSIONS["disk"]
+        disk, nodes = _split_disk_part(rest[flags:]) if has_disk_part else (DiskPart(), rest[flags:])
+        members = list(map(_members_by_placement(nodes).__getitem__, placements))
         if placements[-1] < _HELD:
             members += members[-1:] * (wanted - len(members))
         if len(members) != wanted:
             raise ProtocolError("the placements do not match the request")
-        return Location(start, start + cached, members, self.node, rest[:flags])
+        return Location(start, start + cached, members, self.node, rest[:flags], disk)
 
     def _locate_by_handle(self, chain: Chain, start: int, query: bytes, *, may_retry: bool = True) -> bytes:
         """Sends a LOCATE, and remembers the handle that it returns."""

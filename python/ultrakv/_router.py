@@ -16,7 +16,7 @@ from ._batches import batches_of, first_undone, stripes_of
 from ._cluster import Cluster, Node
 from ._connection import Batch, Connection
 from .errors import RequestError, UnavailableError
-from .keys import Chain, Checkpoints, Location
+from .keys import Chain, Checkpoints, DiskPart, Location, Member
 
 logger = logging.getLogger("ultrakv")
 T = TypeVar("T")
@@ -130,8 +130,11 @@ class Router:
             # The holder knows its latest attachments before the directory does, and has the disk to read from.
             must_prefetch = prefetch and not is_near
             needs_holder = must_prefetch if holder.id == found.source else bool(names) or prefetch
-            if found.end > start and needs_holder:
-                node = cluster.node(holder, deadline)
+            holders = [holder] if found.end > start and needs_holder else []
+            if "disk" in chain.prompt:
+                holders += [it for it in self._other_disks(found) if it not in holders]
+            for member in holders:
+                node = cluster.node(member, deadline)
                 locations.append(self._run(node, chain, lambda c: c.locate(chain, start, query), deadline, cluster.response_timeout))
         blocks = min(locations[0].end, chain.count) if locations else 0
         attached = dict.fromkeys(names, bytes(blocks))
@@ -143,7 +146,16 @@ class Router:
             for at, name in enumerate(names):
                 flags = (bytes(start) + location.attached[at * count : (at + 1) * count]).ljust(blocks, b"\0")
                 attached[name] = bytes(map(operator.or_, attached[name], flags))
-        return Checkpoints(blocks, attached, tails)
+        # One node may have responded twice.
+        disks = {location.source: location.disk for location in locations}.values()
+        disk = DiskPart(max((it.wait_seconds for it in disks), default=0.0), tuple(run for it in disks for run in it.runs))
+        return Checkpoints(blocks, attached, tails, disk)
+
+    def _other_disks(self, location: Location) -> list[Member]:
+        """The holders, besides the node that responded, that may have a disk tier."""
+        holders = dict.fromkeys(location.members[: location.end - location.start])
+        others = [(it, self._cluster.known_node(it.id)) for it in holders if it.id != location.source]
+        return [member for member, node in others if node is None or node.may_have_disk]
 
     def hold(self, located: Chain, chain: Chain, deadline: float) -> Any:
         """Goes to the node that has the end of the chain, or should get it."""

@@ -404,6 +404,7 @@ class Namespace:
         *,
         spans: Sequence[int] = (),
         tails: Tails | None = None,
+        disk: bool = False,
         start: int = 0,
         prefetch: bool = False,
         count_as: str | None = None,
@@ -413,12 +414,15 @@ class Namespace:
 
         `spans` says, for each attachment, of how many last blocks a turn needs it. Pass it only before a turn is
         computed: the last checkpoint then counts as used, and earlier ones are evicted first, unless chains fork after them.
+        With `disk`, the result says what of it is only on disk, and how long that would take to read.
         """
         if start and not 0 < start < _length(keys):
             raise RequestError("option_invalid", "start must be the index of a key")
         chain = self._chain(keys)
         if spans:
             chain.prompt["spans"] = list(spans)
+        if disk:
+            chain.prompt["disk"] = True
         if tails:
             chain.tails = tails
             chain.prompt["tails"] = {"count": len(tails.keys), "after": tails.after, "each": tails.each, "attachments": tails.attachments}

@@ -25,6 +25,25 @@ class Member(NamedTuple):
     address: str
 
 
+class DiskRun(NamedTuple):
+    """The items `first` to `end` of a row, which only a disk has.
+
+    Row 0 has the blocks, the next rows each name's attachments, and the last the tails.
+    """
+
+    row: int
+    first: int
+    end: int
+    seconds: float
+
+
+class DiskPart(NamedTuple):
+    """What a load must read from disks, once those have done the reads of other loads."""
+
+    wait_seconds: float = 0.0
+    runs: tuple[DiskRun, ...] = ()
+
+
 class Location(NamedTuple):
     """Blocks `start` to `end` are cached. `members` has a node for each block from `start` on: its holder, or where to store it."""
 
@@ -34,6 +53,7 @@ class Location(NamedTuple):
     # The node that was queried, its flag for each attachment and each cached block, and then one for each tail.
     source: str = ""
     attached: bytes = b""
+    disk: DiskPart = DiskPart()
 
 
 class Match(NamedTuple):
@@ -61,6 +81,7 @@ class Checkpoints(NamedTuple):
     blocks: int
     attached: dict[str, bytes]
     tails: bytes
+    disk: DiskPart = DiskPart()
 
 
 class Handle(NamedTuple):

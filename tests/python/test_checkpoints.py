@@ -30,7 +30,7 @@ def test_a_lookup_finds_the_whole_tails_of_the_cached_blocks(cluster, connect):
     attach_tail(writer, keys, 0)
     attach_tail(writer, keys, 2, NAMES[:1])
     attach_tail(writer, keys, 3)
-    assert reader.find_checkpoints(keys, NAMES, tails=TAILS) == (2, dict.fromkeys(NAMES, b"\0\0"), bytes([1, 0, 0, 1, 0, 0]))
+    assert reader.find_checkpoints(keys, NAMES, tails=TAILS)[:3] == (2, dict.fromkeys(NAMES, b"\0\0"), bytes([1, 0, 0, 1, 0, 0]))
 
 
 def test_a_node_of_an_earlier_release_finds_no_tail_and_gets_no_spans(node, connect, monkeypatch):
@@ -46,7 +46,7 @@ def test_a_node_of_an_earlier_release_finds_no_tail_and_gets_no_spans(node, conn
     attach(cache, keys)
     attach_tail(cache, keys, 0)
     # The node would refuse these spans.
-    assert cache.find_checkpoints(keys, NAMES, spans=[0], tails=TAILS) == (1, dict.fromkeys(NAMES, b"\1"), bytes(6))
+    assert cache.find_checkpoints(keys, NAMES, spans=[0], tails=TAILS)[:3] == (1, dict.fromkeys(NAMES, b"\1"), bytes(6))
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from test_vllm_connector import BY_LAYER, compute, matched, new_request
 from ultrakv.vllm import _costs
 from ultrakv.vllm._config import Options
 from ultrakv.vllm._costs import Costs, Situation
+from ultrakv.vllm._disk import DiskTime
 from ultrakv.vllm._messages import Report, Sample
 
 IDLE = Situation(is_running=False, has_prompts=False, backlog=0)
@@ -53,13 +54,35 @@ def time_link(costs, gbit):
         (8192, 25, IDLE, False),
         # Attention makes deep tokens dearer.
         (128_000, 25, IDLE, True),
-        # It would run into the option `timeout`.
-        (256_000, 25, IDLE, False),
+        # It takes longer than the option `timeout`.
+        (256_000, 25, IDLE, True),
     ],
 )
 def test_a_hit_is_loaded_only_if_that_is_quicker(costs, tokens, gbit, situation, loads):
     time_link(costs, gbit)
     assert costs.should_load(0, tokens // 16, situation) == loads
+
+
+@pytest.mark.parametrize(("tokens", "gbps", "loads"), [(4096, 25, True), (4096, 2, False), (128_000, 2, True), (128_000, 0.5, False)])
+def test_a_hit_on_disk_is_loaded_only_if_that_is_quicker_and_may_then_take_as_long_as_it_needs(costs, tokens, gbps, loads):
+    time_link(costs, 400)
+    disk = DiskTime(0.0, (tokens << 17) / gbps / 1e9)
+    assert costs.should_load(0, tokens // 16, IDLE, disk) == loads
+    assert costs.load_limit(0, tokens // 16, disk) > disk.seconds
+
+
+def test_busy_or_late_disks_delay_only_the_loads_from_disk(costs):
+    def loads():
+        return costs.should_load(0, 256, IDLE), costs.should_load(0, 256, IDLE, DiskTime(0.0, 0.01))
+
+    time_link(costs, 400)
+    assert not costs.should_load(0, 256, IDLE, DiskTime(5.0, 0.01))
+    costs.begin_load("long", 0, 8000, DiskTime(0.0, 8.0))
+    assert loads() == (True, False)
+    costs.end_load("long")
+    assert loads() == (True, True)
+    costs.learn(Report(late_disk_loads=["long"]))
+    assert loads() == (True, False)
 
 
 def test_a_batch_is_divided_between_a_slow_link_and_the_model(costs):
@@ -108,7 +131,7 @@ def test_an_unknown_link_is_timed_before_many_loads_queue_for_it(costs):
 
 @pytest.mark.parametrize(("margin", "tokens"), [(0, 0), (10_000, 8)])
 def test_the_connector_follows_the_rule_within_its_margin(node, margin, tokens):
-    with fake_vllm.Engine(testbed.url(node), BY_LAYER, load_margin=margin, timeout=10_000) as engine:
+    with fake_vllm.Engine(testbed.url(node), BY_LAYER, load_margin=margin) as engine:
         compute(engine, keys := testbed.chain(2))
         engine.scheduler._scheduler._costs.learn(Report(load_samples=[Sample(1000, 1000)]))
         assert matched(engine, new_request(keys)) == tokens

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use async_recursion::async_recursion as boxed;
 use tokio::sync::{Mutex, Semaphore};
-use ultrakv_cache::{BlockAddress, Pin};
+use ultrakv_cache::{BlockAddress, BlockKey, Pin};
 
 use super::{Admission, BlockPut, CacheHandle};
 use crate::clock::Deadline;
-use crate::persistence::DiskBlock;
+use crate::persistence::{DiskBlock, ReadTimes};
 use crate::retention::Retention;
 use crate::shard::{BlockLease, Condition};
 use crate::{Disk, Domain, RequestError};
@@ -56,6 +56,44 @@ impl CacheHandle {
     #[must_use]
     pub fn disk(&self) -> Option<&Disk> {
         self.inner.disk.as_ref().map(|tier| &tier.disk)
+    }
+
+    /// Estimates how long a load of these blocks would spend on this node's disks.
+    ///
+    /// # Errors
+    /// If the shard is busy, timed out or stopped.
+    pub async fn read_times(
+        &self,
+        domain: &Domain,
+        addresses: &[BlockAddress],
+        deadline: Deadline,
+    ) -> Result<ReadTimes, RequestError> {
+        let Some(disk) = self.disk() else {
+            return Ok(ReadTimes::default());
+        };
+        let is_resident = self.are_resident(addresses, deadline).await?;
+        let keys = self.keys_below_memory(addresses, &is_resident);
+        Ok(disk.read_times(domain, &keys, deadline).await)
+    }
+
+    /// Notes that a load of these blocks has begun, which [`Self::read_times`] then counts as a wait.
+    pub fn expect_reads(&self, domain: &Domain, addresses: &[BlockAddress], is_resident: &[bool]) {
+        if let Some(disk) = self.disk() {
+            disk.expect_reads(domain, &self.keys_below_memory(addresses, is_resident));
+        }
+    }
+
+    /// The key of each block, unless host memory or a GPU has it.
+    fn keys_below_memory(
+        &self,
+        addresses: &[BlockAddress],
+        is_resident: &[bool],
+    ) -> Vec<Option<BlockKey>> {
+        let below = |(address, is_resident): (&BlockAddress, &bool)| {
+            let is_above = *is_resident || self.inner.gpus.find(&address.key).is_some();
+            (!is_above).then_some(address.key)
+        };
+        addresses.iter().zip(is_resident).map(below).collect()
     }
 
     /// Hints that these blocks, which are not in memory, will be read soon and in this order.

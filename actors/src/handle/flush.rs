@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use ultrakv_cache::{BlockKey, RankedBlock, UserMark};
+use ultrakv_disk::Worth;
 
 use super::CacheHandle;
 use crate::clock::Deadline;
@@ -58,7 +59,7 @@ impl CacheHandle {
     /// # Errors
     /// If the writing did not finish. What was written is kept.
     pub async fn persist(&self, deadline: Deadline) -> Result<(), RequestError> {
-        let Some(disk) = self.disk().filter(|disk| disk.store().is_writable()) else {
+        let Some(disk) = self.disk().filter(|disk| disk.is_writable()) else {
             return Ok(());
         };
         disk.save_retained(deadline).await;
@@ -143,7 +144,7 @@ impl CacheHandle {
             shard
                 .call(
                     &permit,
-                    backlog.take_step(),
+                    (backlog.take_step(), Worth::Owed),
                     deadline,
                     ShardMsg::PersistKeys,
                 )

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ultrakv_cache::{BlockAddress, BlockKey, Codec, Pin};
+use ultrakv_disk::Worth;
 use ultrakv_gpu::{Buffer, DeviceRanges, Gpu, GpuError, PAGE_BYTES, Uuid};
 
 use super::{Admission, BlockPut, CacheHandle, Stored};
@@ -326,7 +327,8 @@ impl CacheHandle {
                         let listed = block.listed(shard.clock.now());
                         let ancestors = self.gpu_ancestors(&block, &mut placed);
                         disk.place(&listed, ancestors.into_iter());
-                        shard.if_present(&listed.key, || disk.demote(&listed, lease));
+                        let demote = || _ = disk.demote(&listed, lease, Worth::Owed.into());
+                        shard.if_present(&listed.key, demote);
                     }
                 }
                 disk.flush(false, deadline).await?;

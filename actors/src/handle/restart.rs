@@ -6,8 +6,8 @@ use std::io;
 use async_recursion::async_recursion as boxed;
 use tokio::time::timeout;
 use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, ContractId, Pin};
-use ultrakv_disk::Deletion;
 use ultrakv_disk::memory_index::{IndexError, IndexReader};
+use ultrakv_disk::{Deletion, Worth};
 
 use super::CacheHandle;
 use super::retain::STEP_BLOCKS;
@@ -155,7 +155,7 @@ impl CacheHandle {
             shard
                 .call(
                     &permit,
-                    keys.to_vec(),
+                    (keys.to_vec(), Worth::Owed),
                     Deadline::NEVER,
                     ShardMsg::PersistKeys,
                 )

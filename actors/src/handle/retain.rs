@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use ultrakv_base::to_usize;
 use ultrakv_cache::{BlockAddress, BlockKey, Listed, Pin, PinOutcome, UserMark};
+use ultrakv_disk::Worth;
 
 use super::CacheHandle;
 use crate::clock::Deadline;
@@ -41,7 +42,8 @@ impl CacheHandle {
         on_disk.unwrap_or_else(|| self.budget().pin_bytes_max)
     }
 
-    /// Retains chains of consecutive blocks that this node holds, or renews them. The prompt's service may retain `bytes_max` here.
+    /// Takes over chains of consecutive blocks that another node retains and this one holds, whatever its write budget. The prompt's
+    /// service may retain `bytes_max` here.
     ///
     /// # Errors
     /// [`RetainError`]. Nothing is added unless all blocks are here and fit.
@@ -69,7 +71,7 @@ impl CacheHandle {
         let prompt = Arc::new(prompt);
         for chain in chains {
             let kept = self
-                .retain_prefix(domain, &prompt, chain, bytes_max, deadline)
+                .retain_at(Worth::Owed, domain, &prompt, chain, bytes_max, deadline)
                 .await;
             kept.limit.map_or(Ok(()), Err)?;
         }
@@ -79,6 +81,19 @@ impl CacheHandle {
     /// Retains as much of a chain as is here and fits. Whatever the outcome, it renews the blocks that are retained already.
     pub async fn retain_prefix(
         &self,
+        domain: &Domain,
+        prompt: &Arc<RetainedPrompt>,
+        keys: &[BlockKey],
+        bytes_max: u64,
+        deadline: Deadline,
+    ) -> RetainedPrefix {
+        self.retain_at(Worth::Kept, domain, prompt, keys, bytes_max, deadline)
+            .await
+    }
+
+    async fn retain_at(
+        &self,
+        worth: Worth,
         domain: &Domain,
         prompt: &Arc<RetainedPrompt>,
         keys: &[BlockKey],
@@ -101,7 +116,7 @@ impl CacheHandle {
             kept.limit = Some(RetainError::NotCached);
         }
         for (step, keys) in keys[..kept.blocks].chunks(STEP_BLOCKS).enumerate() {
-            let protected = self.protect(domain, keys, deadline).await;
+            let protected = self.protect(domain, keys, worth, deadline).await;
             let protected = protected.unwrap_or_else(|error| RetainedPrefix::cut(0, error.into()));
             if let Some(limit) = protected.limit {
                 kept = RetainedPrefix::cut(step * STEP_BLOCKS + protected.blocks, limit);
@@ -127,7 +142,29 @@ impl CacheHandle {
         }
         let bytes = u64::from(block_bytes).next_multiple_of(self.page_bytes().into());
         let blocks = Vec::from_iter(keys.iter().map(|key| Block { key: *key, bytes }));
-        self.reserve_quota(&self.retention_account(domain, service, bytes_max), &blocks)
+        let writable = self.count_writable(&blocks);
+        let account = self.retention_account(domain, service, bytes_max);
+        let mut kept = self.reserve_quota(&account, &blocks[..writable]);
+        if writable < blocks.len() {
+            kept.limit.get_or_insert(RetainError::WriteBudget);
+        }
+        kept
+    }
+
+    /// How many leading blocks are on disk, or fit its write budget.
+    fn count_writable(&self, blocks: &[Block]) -> usize {
+        let Some(disk) = self.disk() else {
+            return blocks.len();
+        };
+        let bytes_max = disk.store().keepable_bytes();
+        let mut bytes = 0;
+        let fits = |block: &&Block| {
+            if disk.find(&block.key).is_none() {
+                bytes += block.bytes;
+            }
+            bytes <= bytes_max
+        };
+        blocks.iter().take_while(fits).count()
     }
 
     /// Renews a block if it is retained.
@@ -138,7 +175,7 @@ impl CacheHandle {
     }
 
     fn reserve_quota(&self, account: &Account<'_>, blocks: &[Block]) -> RetainedPrefix {
-        if self.disk().is_some_and(|disk| !disk.store().is_writable()) {
+        if self.disk().is_some_and(|disk| !disk.is_writable()) {
             return RetainedPrefix::cut(0, RetainError::Unavailable);
         }
         self.inner
@@ -209,6 +246,7 @@ impl CacheHandle {
         &self,
         domain: &Domain,
         keys: &[BlockKey],
+        worth: Worth,
         deadline: Deadline,
     ) -> Result<RetainedPrefix, RequestError> {
         let Some(disk) = self
@@ -234,9 +272,11 @@ impl CacheHandle {
         for block in absent.iter().filter_map(|key| self.on_gpu(domain, key)) {
             Box::pin(self.copy_to_host(&block, deadline)).await;
         }
-        self.call_block_shard(absent, deadline, ShardMsg::PersistKeys)
+        let is_declined = self
+            .call_block_shard((absent, worth), deadline, ShardMsg::PersistKeys)
             .await?;
         Ok(match keys.iter().position(|key| disk.find(key).is_none()) {
+            Some(at) if is_declined => RetainedPrefix::cut(at, RetainError::WriteBudget),
             Some(at) => RetainedPrefix::cut(at, RetainError::NotCached),
             None => RetainedPrefix::whole(keys.len()),
         })

@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 use ultrakv_cache::BlockKey;
-use ultrakv_disk::{Record, Store, Stores};
+use ultrakv_disk::{Record, Store, Stores, Summary};
 
+use super::pace::Pace;
 use super::{Disk, meters};
 use crate::RequestError;
 use crate::clock::{Clock, Deadline};
@@ -22,7 +24,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// The most jobs that may wait in a persistence actor's mailbox.
 const JOBS_MAX: usize = 256;
 /// The most threads that read from one folder.
-const READERS_MAX: usize = 16;
+pub(super) const READERS_MAX: usize = 16;
 
 pub(crate) enum PersistenceMsg {
     /// Blocks are queued for writing. At most one such message is pending.
@@ -46,6 +48,7 @@ pub(super) struct FolderPort {
     is_stalled: watch::Sender<bool>,
     jobs: Arc<Semaphore>,
     readers: Arc<Semaphore>,
+    pub(super) pace: Mutex<Pace>,
 }
 
 impl FolderPort {
@@ -59,6 +62,7 @@ impl FolderPort {
             is_stalled: watch::Sender::new(false),
             jobs: Arc::new(Semaphore::new(JOBS_MAX)),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
+            pace: Mutex::default(),
         }
     }
 
@@ -104,8 +108,20 @@ impl FolderPort {
         outcome.and_then(Result::ok).ok_or(RequestError::Stopped)
     }
 
-    /// Reads a block on one of the folder's threads. It is a miss when the disk is stalled.
-    pub(super) async fn fetch(&self, key: BlockKey) -> Option<(Record, Bytes)> {
+    /// Reads a block on one of the folder's threads. It is a miss when the disk is stalled. The future must be run to its end.
+    pub(super) async fn fetch(&self, key: BlockKey, summary: Summary) -> Option<(Record, Bytes)> {
+        if !summary.is_written() {
+            return self.fetch_untimed(key).await;
+        }
+        let bytes = summary.length.into();
+        self.pace.lock().begin_read(bytes, self.clock.boot_us());
+        let block = self.fetch_untimed(key).await;
+        let now_us = self.clock.boot_us();
+        self.pace.lock().end_read(bytes, block.is_some(), now_us);
+        block
+    }
+
+    async fn fetch_untimed(&self, key: BlockKey) -> Option<(Record, Bytes)> {
         let fetch = async {
             let permit = Arc::clone(&self.readers).acquire_owned().await.ok()?;
             let stores = Arc::clone(&self.stores);

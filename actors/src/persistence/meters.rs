@@ -8,11 +8,17 @@ use crate::telemetry::float;
 /// A metric's name and value.
 type Metric = (&'static str, fn(&Report) -> u64);
 
-const COUNTERS: [Metric; 7] = [
+const COUNTERS: [Metric; 9] = [
     ("ultrakv_disk_hits_total", |report| report.hits),
     ("ultrakv_disk_read_bytes_total", |report| report.read_bytes),
     ("ultrakv_disk_written_bytes_total", |report| {
         report.written_bytes
+    }),
+    ("ultrakv_disk_declined_blocks_total", |report| {
+        report.declined
+    }),
+    ("ultrakv_disk_declined_returns_total", |report| {
+        report.declined_returns
     }),
     ("ultrakv_disk_dropped_blocks_total", |report| report.dropped),
     ("ultrakv_disk_evicted_blocks_total", |report| report.evicted),
@@ -22,7 +28,7 @@ const COUNTERS: [Metric; 7] = [
     }),
 ];
 
-const GAUGES: [Metric; 6] = [
+const GAUGES: [Metric; 8] = [
     ("ultrakv_disk_ready", |report| {
         (report.status == Status::Ready).into()
     }),
@@ -37,6 +43,12 @@ const GAUGES: [Metric; 6] = [
     ("ultrakv_disk_queued_blocks", |report| report.queued_blocks),
     ("ultrakv_disk_bytes_used", |report| report.used_bytes),
     ("ultrakv_disk_bytes_budget", |report| report.limit_bytes),
+    ("ultrakv_disk_write_budget_bytes", |report| {
+        report.write_budget_bytes
+    }),
+    ("ultrakv_disk_write_budget_left_bytes", |report| {
+        report.write_budget_left_bytes
+    }),
 ];
 
 const FOLDER_READY: &str = "ultrakv_disk_folder_ready";

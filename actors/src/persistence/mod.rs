@@ -14,6 +14,7 @@ mod delete;
 mod main_folder;
 mod meters;
 mod open;
+mod pace;
 mod read;
 
 use std::collections::BTreeMap;
@@ -27,12 +28,14 @@ use tokio::sync::watch;
 use ultrakv_cache::{ArenaId, BlockKey, Codec, Listed, RankedBlock, UserMark};
 use ultrakv_config::PersistenceSettings;
 use ultrakv_disk::{
-    Deletion, Observer, OpenError, Record, Report, Store, Stores, Summary, TierPlan,
+    Claim, Declined, Deletion, Observer, OpenError, Record, Report, Store, Stores, Summary,
+    TierPlan, Worth,
 };
 
 use actor::FolderPort;
 pub(crate) use actor::PersistenceActor;
 pub use main_folder::MainFolder;
+pub use pace::ReadTimes;
 pub(crate) use read::DiskBlock;
 
 use crate::clock::{Clock, Deadline};
@@ -121,6 +124,7 @@ impl Disk {
                 .unwrap_or(memory_bytes.saturating_mul(MEMORY_MULTIPLE)),
             available_percent: settings.bytes_max.is_none().then_some(AVAILABLE_PERCENT),
             is_striped: settings.stripe,
+            write_bytes_per_day: settings.write_bytes_per_day,
         };
         let stores = open::stores(path, &settings.block_paths, plan)?;
         Ok(Self {
@@ -291,6 +295,12 @@ impl Disk {
         self.store().report()
     }
 
+    /// Whether a folder is healthy, and so takes the blocks that its write budget allows.
+    #[must_use]
+    pub fn is_writable(&self) -> bool {
+        self.store().is_writable()
+    }
+
     /// Whether this block of the domain is on disk. With `is_use`, it survives the next reclamation of its segment.
     #[must_use]
     pub fn holds(&self, domain: &Domain, key: &BlockKey, is_use: bool) -> bool {
@@ -345,20 +355,26 @@ impl Disk {
     }
 
     /// Queues a shard's block for writing, and holds its lease until it is written. Never waits.
-    pub(crate) fn demote(&self, block: &Listed, lease: BlockLease) {
+    pub(crate) fn demote(
+        &self,
+        block: &Listed,
+        lease: BlockLease,
+        mut claim: Claim,
+    ) -> Result<(), Declined> {
         if UserMark::of(&block.key).is_in_memory() {
-            return;
+            return Ok(());
         }
         let Some(domain) = self.inner.domains.load().get(&block.arena).copied() else {
-            return;
+            return Ok(());
         };
+        let is_retained = self.inner.retention.contains(&block.key);
+        if is_retained {
+            claim.worth = claim.worth.max(Worth::Kept);
+        }
         let now = self.now();
         let is_listed = self.is_listed(&block.key);
         // A block that was listed after it was written is written again, unless a crash in between must not lose it.
-        if is_listed
-            && self.find(&block.key).is_some_and(|it| it.is_unlisted())
-            && !self.inner.retention.contains(&block.key)
-        {
+        if is_listed && self.find(&block.key).is_some_and(|it| it.is_unlisted()) && !is_retained {
             self.forget(&block.key);
         }
         let block = Listed {
@@ -366,9 +382,10 @@ impl Disk {
             ..*block
         };
         let record = Record::of(&block, lease.header, domain, is_listed, now);
-        if let Some(folder) = self.store().offer(record, lease.extents, now) {
+        if let Some(folder) = self.store().offer(record, lease.extents, claim, now)? {
             self.port(folder).wake();
         }
+        Ok(())
     }
 
     /// Removes the blocks of domains that were purged, and returns how many there were.

@@ -148,11 +148,12 @@ impl Disk {
             let disk = self.clone();
             let ahead = self.inner.reads.ahead.lock().remove(&key);
             let ahead = ahead.filter(|ahead| ahead.summary.is_same_block(summary));
+            let summary = *summary;
             // A task, so that it ends even if its callers give up.
             let task = tokio::spawn(async move {
                 let block = match ahead {
                     Some(ahead) => ahead.task.await.ok().flatten(),
-                    None => disk.port(folder).fetch(key).await,
+                    None => disk.port(folder).fetch(key, summary).await,
                 };
                 disk.inner.reads.running.lock().remove(&key);
                 let (record, bytes) = block?;
@@ -187,7 +188,7 @@ impl Disk {
             };
             let disk = self.clone();
             let read = Ahead {
-                task: tokio::spawn(async move { disk.port(folder).fetch(key).await }),
+                task: tokio::spawn(async move { disk.port(folder).fetch(key, summary).await }),
                 summary,
                 until,
                 _permit: permit,

@@ -130,9 +130,9 @@ fn step(state: &mut ShardState, message: ShardMsg) -> bool {
         ShardMsg::Lease(_) | ShardMsg::List(_) | ShardMsg::Announce(_) => {
             handle_list(state, message);
         }
-        ShardMsg::PersistKeys(request) => respond(state, request, |state, keys| {
+        ShardMsg::PersistKeys(request) => respond(state, request, |state, (keys, worth)| {
             let blocks = keys.iter().filter_map(|key| state.shard.describe(key));
-            state.lend_all_to_disk(&blocks.collect::<Vec<_>>());
+            state.lend_all_to_disk(&blocks.collect::<Vec<_>>(), worth)
         }),
         ShardMsg::Rank(request) => {
             respond(state, request, |state, ()| state.shard.chains_by_value())

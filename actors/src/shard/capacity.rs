@@ -1,6 +1,7 @@
 //! How much a node can hold of one domain's blocks.
 
-use ultrakv_cache::{ArenaId, DomainLocation, EntryOwner, Quota};
+use ultrakv_cache::{ArenaId, DomainLocation, DomainUse, EntryOwner, Quota};
+use ultrakv_disk::Share;
 
 use super::budget::Excess;
 use super::state::ShardState;
@@ -13,7 +14,7 @@ const FULL_MARGIN: u16 = 50;
 pub struct Capacity {
     /// Bytes of the domain's blocks that fit in memory, by the tightest of the budget and the quota, in bytes, tokens and blocks.
     pub memory_bytes: u64,
-    /// The bytes of capacity that the disk tier adds for the domain's blocks.
+    /// The domain's share of the disks that are healthy, and whose write budgets admit blocks.
     pub disk_bytes: u64,
     /// Whether the domain's quota is the tightest limit on its blocks.
     pub is_quota: bool,
@@ -28,15 +29,13 @@ pub struct Capacity {
 }
 
 impl ShardState {
-    pub(super) fn capacity(&mut self, arena: ArenaId) -> Capacity {
-        self.refresh_quotas();
-        let unlimited = DomainLocation {
-            arena,
-            owner: EntryOwner::default(),
-        };
-        let own = self.quotas.iter().find(|(domain, _)| domain.arena == arena);
-        let (domain, quota) = own.copied().unwrap_or((unlimited, Quota::NONE));
-        let used = self.shard.use_of(&domain);
+    fn quota_of(&self, arena: ArenaId) -> Option<(DomainLocation, Quota)> {
+        let mut quotas = self.quotas.iter();
+        quotas.find(|(domain, _)| domain.arena == arena).copied()
+    }
+
+    /// The bytes of a domain's blocks that its quota allows, and those that the budget does.
+    fn limits(&self, used: &DomainUse, quota: &Quota) -> (u64, u64) {
         let token_bytes = used.block_bytes.checked_div(used.tokens);
         let in_bytes = |bytes: u64, tokens: Option<u64>| {
             let by_tokens = tokens
@@ -48,22 +47,40 @@ impl ShardState {
         let blocks_max = u64::from(self.budget.blocks_max);
         let by_blocks = block_bytes.map_or(u64::MAX, |each| each.saturating_mul(blocks_max));
         let by_budget = in_bytes(self.budget.bytes_max.min(by_blocks), self.budget.tokens_max);
-        let by_quota = in_bytes(quota.bytes_max, quota.tokens_max);
-        let block_bytes = block_bytes.unwrap_or(0);
+        (in_bytes(quota.bytes_max, quota.tokens_max), by_budget)
+    }
+
+    /// A domain gets the share of the disk tier that its quota has of the memory.
+    pub(super) fn disk_share(&self, arena: ArenaId) -> Option<Share> {
+        let (domain, quota) = self.quota_of(arena)?;
+        let (part, whole) = self.limits(&self.shard.use_of(&domain), &quota);
+        (part < whole).then_some(Share { part, whole })
+    }
+
+    pub(super) fn capacity(&mut self, arena: ArenaId) -> Capacity {
+        self.refresh_quotas();
+        let unlimited = DomainLocation {
+            arena,
+            owner: EntryOwner::default(),
+        };
+        let (domain, quota) = self.quota_of(arena).unwrap_or((unlimited, Quota::NONE));
+        let used = self.shard.use_of(&domain);
+        let (by_quota, by_budget) = self.limits(&used, &quota);
+        let block_bytes = used.block_bytes.checked_div(used.blocks).unwrap_or(0);
+        let blocks_max = u64::from(self.budget.blocks_max);
         let usage = self.shard.stats().usage;
         let level = self.budget.watermark_low.saturating_sub(FULL_MARGIN);
         let is_quota_used =
             used.block_bytes + used.entry_bytes + block_bytes > by_quota - by_quota / 10;
         let free = |limit: u64, used: u64| (limit / 1000 * u64::from(level)).saturating_sub(used);
         let free_tokens = |limit: Option<u64>, used| free(limit.unwrap_or(u64::MAX), used);
-        let disk = self
-            .link
-            .disk
-            .as_ref()
-            .filter(|disk| disk.store().is_writable());
+        let disk = self.link.disk.as_ref();
+        let disk_bytes = disk.map_or(0, |disk| disk.store().capacity_bytes());
         Capacity {
             memory_bytes: by_budget.min(by_quota),
-            disk_bytes: disk.map_or(0, |disk| disk.report().limit_bytes),
+            disk_bytes: self
+                .disk_share(arena)
+                .map_or(disk_bytes, |it| it.of(disk_bytes)),
             is_quota: by_quota < by_budget,
             is_full: is_quota_used
                 || u64::from(usage.blocks) * 1000 > blocks_max * u64::from(level)

@@ -4,13 +4,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ultrakv_cache::{Demoted, Demotion, Effect, Event, Lent, Listed, ReserveBlock, Term};
+use ultrakv_disk::{Claim, Declined, Worth};
 
 use super::message::{Condition, Reserve, Reserved, ShardMsg};
 use super::port::ShardPort;
 use super::state::ShardState;
 use crate::clock::Deadline;
 use crate::handle::Permit;
-use crate::{Domain, RequestError};
+use crate::{Disk, Domain, RequestError};
 
 /// The longest time that a writer waits for the disk; also capped at half its remaining time. After that, victims are dropped.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -57,7 +58,7 @@ impl ShardState {
     /// Sets the demotion mode for the next event's victims, or `Off` if the disk tier is not writable. Returns the mode set.
     pub(super) fn set_demotion(&mut self, mode: Demotion) -> Demotion {
         let disk = self.link.disk.as_ref();
-        let is_writable = disk.is_some_and(|disk| disk.store().is_writable());
+        let is_writable = disk.is_some_and(Disk::is_writable);
         let mode = if is_writable { mode } else { Demotion::Off };
         self.shard.set_demotion(mode);
         mode
@@ -76,8 +77,15 @@ impl ShardState {
         for Demoted { block, .. } in demoted.iter().rev() {
             self.place_on_disk(block);
         }
-        for Demoted { block, lent } in demoted {
-            self.lend_to_disk(&block, lent);
+        for Demoted {
+            block,
+            lent,
+            is_reused,
+        } in demoted
+        {
+            let worth = if is_reused { Worth::Reused } else { Worth::New };
+            // The disk tier counts what it declines.
+            let _declined = self.lend_to_disk(&block, lent, worth);
         }
     }
 
@@ -91,17 +99,19 @@ impl ShardState {
         }
     }
 
-    fn lend_to_disk(&self, block: &Listed, lent: Lent) {
+    fn lend_to_disk(&self, block: &Listed, lent: Lent, worth: Worth) -> Result<(), Declined> {
         let lease = self
             .lend(lent, block.arena)
             .and_then(|lent| lent.open().ok()?);
-        if let (Some(disk), Some(lease)) = (&self.link.disk, lease) {
-            disk.demote(block, lease);
-        }
+        let (Some(disk), Some(lease)) = (&self.link.disk, lease) else {
+            return Ok(());
+        };
+        let share = self.disk_share(block.arena);
+        disk.demote(block, lease, Claim { worth, share })
     }
 
-    /// Lends blocks to the disk tier. They also stay in memory.
-    pub(super) fn lend_all_to_disk(&mut self, listed: &[Listed]) {
+    /// Lends blocks to the disk tier, and returns whether it declined any. They also stay in memory.
+    pub(super) fn lend_all_to_disk(&mut self, listed: &[Listed], worth: Worth) -> bool {
         let keys = listed.iter().map(|block| block.key).collect();
         let effect = self.call(|ticket| Event::Get {
             ticket,
@@ -112,11 +122,12 @@ impl ShardState {
         let Effect::Lent { blocks, .. } = effect else {
             unreachable!("{effect:?} does not answer a Get")
         };
+        let mut is_declined = false;
         for (block, lent) in listed.iter().zip(blocks) {
             self.place_on_disk(block);
-            lent.into_iter()
-                .for_each(|lent| self.lend_to_disk(block, lent));
+            is_declined |= lent.is_some_and(|lent| self.lend_to_disk(block, lent, worth).is_err());
         }
+        is_declined
     }
 
     /// Ends the leases whose readers are done, and wakes waiting writers if the disk tier released pages.

@@ -11,6 +11,7 @@ use ultrakv_cache::{
     SavedBlock, Shrink,
 };
 use ultrakv_cache::{Hold, Sample};
+use ultrakv_disk::Worth;
 
 use super::capacity::Capacity;
 use super::lease::{LentBlock, Reservation};
@@ -67,8 +68,8 @@ pub(crate) enum ShardMsg {
     Samples(ShardRequest<Vec<(BlockKey, u64)>, Vec<Option<Sample>>>),
     /// Leases the next of those blocks, given a limit in bytes and one in blocks.
     Unhashed(ShardRequest<(u64, usize), Vec<Unhashed>>),
-    /// Lends those of these blocks that are present to the disk tier.
-    PersistKeys(ShardRequest<Vec<BlockKey>, ()>),
+    /// Lends those of these blocks that are present to the disk tier, and returns whether it declined any.
+    PersistKeys(ShardRequest<(Vec<BlockKey>, Worth), bool>),
     /// Discards about this many bytes of the free pages, or all. Returns the bytes that are left.
     DiscardFree(ShardRequest<Option<u64>, Result<u64, RequestError>>),
     /// Reserves pages for a writer. The response is empty if the writer must wait for the disk tier to release pages.

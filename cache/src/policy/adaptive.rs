@@ -603,6 +603,7 @@ impl Policy for Adaptive {
         BlockUses {
             hits: u8::try_from(history.hits()).unwrap_or(u8::MAX),
             age: self.age(&history),
+            turn: u8::try_from(history.turn()).unwrap_or(u8::MAX),
         }
     }
 

@@ -17,6 +17,8 @@ use crate::quota::DomainUse;
 
 /// Batch factor of demotion: a waiting writer demotes this many times its block's size, up to the byte limit divided by this.
 const BATCH: u64 = 32;
+/// A chain with this many turns is a conversation that has returned. Its first two may be a system prompt and a single question.
+const RETURNED_TURN: u8 = 3;
 
 /// Whether evicted blocks are dropped or moved to a slower tier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,6 +39,8 @@ pub struct Demoted {
     pub block: Listed,
     /// The demoted block's leased pages.
     pub lent: Lent,
+    /// Whether the block was hit, or continues a conversation that has returned before.
+    pub is_reused: bool,
 }
 
 #[derive(Debug, Default)]
@@ -98,6 +102,7 @@ impl Shard {
             return self.evict_victim(id);
         }
         let block = self.listed(id);
+        let uses = self.policy(self.order_of(id)).uses(id);
         let extents = self.table.extents(id, self.config.page_bytes);
         // Not `claim`, which would suspend the block in the policy that is about to evict it.
         let record = &mut self.table.records[id.0];
@@ -131,7 +136,11 @@ impl Shard {
             ttl_ms,
             extents,
         };
-        demoting.untaken.push(Demoted { block, lent });
+        demoting.untaken.push(Demoted {
+            block,
+            lent,
+            is_reused: uses.hits > 0 || uses.turn >= RETURNED_TURN,
+        });
         (bytes, tokens)
     }
 

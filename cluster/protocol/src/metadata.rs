@@ -86,6 +86,9 @@ pub const CUTS_SINCE: u16 = 12;
 /// The version from which every member understands a pre-vote. An earlier one would take it for a vote.
 pub const PRE_VOTE_SINCE: u16 = 12;
 
+/// The version from which every member counts its disks in its turnover.
+pub const DISK_TURNOVER_SINCE: u16 = 12;
+
 /// Maximum length of a name, an address or a zone, in bytes.
 pub const TEXT_BYTES_MAX: usize = 255;
 

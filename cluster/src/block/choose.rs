@@ -32,6 +32,7 @@ impl Inner {
         deadline: Deadline,
     ) -> Result<Load, RequestError> {
         let capacity = self.parts.cache.capacity(domain, deadline).await?;
+        let capacity = self.parts.layout.counted(capacity);
         Ok(self
             .parts
             .reports

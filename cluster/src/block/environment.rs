@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tokio::sync::watch;
-use ultrakv_actors::{BootId, Deadline, DomainTag};
+use ultrakv_actors::{BootId, Capacity, Deadline, DomainTag};
 use ultrakv_cache::{ArenaId, BlockAddress};
 use ultrakv_cluster_protocol::directory::{Applied, Directory};
 use ultrakv_cluster_protocol::metadata::StoreKind;
@@ -88,6 +88,11 @@ pub trait BlockLayout: fmt::Debug + Send + Sync + 'static {
         false
     }
 
+    /// Whether all members count their disks in their turnover. One that did so alone would get most of the new blocks.
+    fn counts_disks(&self) -> bool {
+        true
+    }
+
     /// Has the cluster log a deletion that stores of these members have yet to get, and returns whether it did.
     fn log_deletion<'a>(
         &'a self,
@@ -105,6 +110,14 @@ pub trait BlockLayout: fmt::Debug + Send + Sync + 'static {
 }
 
 impl dyn BlockLayout {
+    /// The part of this node's capacity that its turnover counts.
+    pub(super) fn counted(&self, mut capacity: Capacity) -> Capacity {
+        if !self.counts_disks() {
+            capacity.disk_bytes = 0;
+        }
+        capacity
+    }
+
     fn is_at_least(&self, node: NodeId, worst: NodeAvailability) -> bool {
         self.standing(node) <= worst
     }

@@ -85,6 +85,7 @@ impl Inner {
                 cache.touch(request.domain, used, request.deadline).await?
             }
         };
+        cache.expect_reads(request.domain, used, &is_resident);
         if self.is_alone() {
             return Ok(());
         }

@@ -34,10 +34,14 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Returns `bytes` as a fraction of the node's memory.
+    /// Returns `bytes` as a fraction of all that the node can hold.
     #[expect(clippy::as_conversions, reason = "an estimate needs no exact digits")]
     pub(super) fn share(&self, bytes: u64) -> f64 {
-        bytes as f64 / self.memory_bytes.max(1) as f64
+        bytes as f64 / self.capacity_bytes().max(1) as f64
+    }
+
+    pub(super) const fn capacity_bytes(&self) -> u64 {
+        self.memory_bytes.saturating_add(self.disk_bytes)
     }
 }
 

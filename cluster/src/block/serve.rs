@@ -242,7 +242,15 @@ impl Inner {
         let encoding = <[u8; 6]>::try_from(&*header.encoding.0).ok();
         let encoding = encoding.and_then(Encoding::unpack).unwrap_or_default();
         let domain = domain_of(header.domain, arena).for_made(encoding);
-        count_offered(&self.cache, &self.reports, &domain, &blocks, deadline).await;
+        count_offered(
+            &self.cache,
+            &self.reports,
+            &*self.layout,
+            &domain,
+            &blocks,
+            deadline,
+        )
+        .await;
         let count = blocks.len();
         let mut codes = Vec::with_capacity(count);
         // Store in order, so that a parent in the same request precedes its child.
@@ -426,6 +434,7 @@ pub(super) async fn find_here(
 async fn count_offered(
     cache: &CacheHandle,
     reports: &BlockReports,
+    layout: &dyn BlockLayout,
     domain: &Domain,
     blocks: &[ultrakv_actors::BlockPut],
     deadline: Deadline,
@@ -433,6 +442,7 @@ async fn count_offered(
     // Failing to count the load only makes the placement of a later branch less accurate.
     if let Ok(capacity) = cache.capacity(domain, deadline).await {
         let bytes = blocks.iter().map(|put| put.header.payload_bytes).sum();
+        let capacity = layout.counted(capacity);
         reports.loads.lock().own(domain, &capacity, bytes);
     }
 }

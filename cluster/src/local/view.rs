@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use ultrakv_actors::{Deadline, DomainTag};
 use ultrakv_cache::{ArenaId, BlockAddress};
 use ultrakv_cluster_protocol::metadata::StoreKind;
-use ultrakv_cluster_protocol::metadata::{Command, MemberState, Outcome};
+use ultrakv_cluster_protocol::metadata::{Command, DISK_TURNOVER_SINCE, MemberState, Outcome};
 use ultrakv_cluster_protocol::placement::block_targets;
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_wire::NodeId;
@@ -120,6 +120,10 @@ impl BlockLayout for ClusterView {
 
     fn has_leader(&self) -> bool {
         self.consensus.leader().is_some()
+    }
+
+    fn counts_disks(&self) -> bool {
+        self.consensus.view().version() >= DISK_TURNOVER_SINCE
     }
 
     fn log_deletion<'a>(

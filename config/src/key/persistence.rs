@@ -58,4 +58,26 @@ pub(super) const KEYS: &[Key] = &[
         },
         secret: false,
     },
+    Key {
+        path: "persistence.write_bytes_per_day",
+        kind: Kind::Bytes {
+            min: 1 << 20,
+            max: BYTES_MAX,
+        },
+        doc: "Bytes of blocks that may be written to each disk in a day. Default: the size of its file system.",
+        meaning: Meaning::Setting {
+            get: |settings| {
+                settings
+                    .persistence
+                    .write_bytes_per_day
+                    .map_or(Value::Absent, Value::Bytes)
+            },
+            set: |settings, value| {
+                settings.persistence.write_bytes_per_day =
+                    Option::<ByteCount>::from_value(value)?.map(|bytes| bytes.0);
+                Some(())
+            },
+        },
+        secret: false,
+    },
 ];

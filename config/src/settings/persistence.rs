@@ -20,6 +20,8 @@ pub struct PersistenceSettings {
     pub drain: bool,
     /// The disk tier's configured size limit, if any.
     pub bytes_max: Option<u64>,
+    /// The configured bytes that may be written to each disk in a day, if any.
+    pub write_bytes_per_day: Option<u64>,
 }
 
 impl Default for PersistenceSettings {
@@ -31,6 +33,7 @@ impl Default for PersistenceSettings {
             stripe: false,
             drain: true,
             bytes_max: None,
+            write_bytes_per_day: None,
         }
     }
 }

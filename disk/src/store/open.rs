@@ -115,6 +115,7 @@ impl Store {
                 | File::Retained
                 | File::Mounts
                 | File::Cursor
+                | File::Wear
                 | File::MemoryIndex => {}
             }
         }

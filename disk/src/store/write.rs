@@ -1,4 +1,4 @@
-//! Writes: appending queued blocks, reclaiming segments, and erasing rows.
+//! Writes: appending queued blocks, removing segments, and erasing rows.
 //!
 //! The invariant: a valid row on disk is in the index, waits in `erasures`, or can never be requested again because it expired or
 //! its domain ended.
@@ -12,10 +12,11 @@ use ultrakv_cache::BlockKey;
 use ultrakv_wire::DomainTag;
 
 use super::open::Found;
-use super::{Block, CREDITS_MAX, Faults, State, Status, Store};
+use super::share::Turnover;
+use super::{Block, Faults, State, Status, Store};
 use crate::direct;
 use crate::format::{File, HEADER_BYTES, Position, ROW_BYTES, VERSION};
-use crate::index::Summary;
+use crate::index::{DomainPrefix, Summary};
 
 /// A segment's size is the budget divided by this, up to `SEGMENT_BYTES`. Reclaiming a segment stalls the queue, so segments are small.
 const SEGMENTS_MIN: u64 = 64;
@@ -40,15 +41,16 @@ pub(super) struct Writer {
     /// The budget that the store has filled at some time, as far as it may keep that.
     held_bytes: u64,
     pub(super) segment_bytes: u64,
-    last_number: u32,
+    pub(super) last_number: u32,
     /// The next row of the open segment, and the length of its blocks file. A restart never appends to an old segment.
     open: Option<(Position, u64)>,
-    unsynced: BTreeSet<u32>,
+    pub(super) unsynced: BTreeSet<u32>,
     /// Segments that are out of use, but whose files could not be removed.
     pub(super) unremoved: BTreeSet<u32>,
     pub(super) faults: Faults,
     /// Whether another folder can take new blocks without evicting any.
     pub(super) has_room_elsewhere: bool,
+    pub(super) turnovers: BTreeMap<DomainPrefix, Turnover>,
 }
 
 impl Writer {
@@ -61,7 +63,7 @@ impl Writer {
     }
 
     /// The part of the budget that stays free for the blocks that the next reclamation keeps.
-    const fn spare_bytes(&self) -> u64 {
+    pub(super) const fn spare_bytes(&self) -> u64 {
         self.segment_bytes * 3 / 2
     }
 
@@ -69,7 +71,7 @@ impl Writer {
         self.open = None;
     }
 
-    fn is_open(&self, segment: u32) -> bool {
+    pub(super) fn is_open(&self, segment: u32) -> bool {
         self.open.is_some_and(|(next, _)| next.segment == segment)
     }
 }
@@ -103,6 +105,7 @@ impl Store {
         }
         // Erase replaced rows first, or a restart could find one after its successor was reclaimed.
         self.erase_rows(writer);
+        self.fit_shares(writer, &batch, now_unix_ms);
         self.reclaim(writer, bytes, now_unix_ms);
         let is_written = self.append(writer, &batch, |state, block| {
             let queued = state.queued.get(&block.record.key);
@@ -132,7 +135,7 @@ impl Store {
 
     /// Appends blocks to the open segment. `claim` then returns each block's reclamation credits, or `None` if it was forgotten
     /// meanwhile.
-    fn append(
+    pub(super) fn append(
         &self,
         writer: &mut Writer,
         blocks: &[Arc<Block>],
@@ -206,93 +209,6 @@ impl Store {
         true
     }
 
-    /// Reclaims the oldest segments until `bytes` fit, with space to spare for the blocks that the next reclamation keeps. A segment
-    /// overshoots its size by up to a batch, and a used chain that lost that part would be useless from there on.
-    ///
-    /// A segment that is mostly used stays where it is for another round, so that fewer used bytes are copied than are freed.
-    fn reclaim(&self, writer: &mut Writer, bytes: u64, now_unix_ms: u64) {
-        let mut newest = writer.last_number;
-        // Used blocks are kept for only so many turns, since readers add credits meanwhile.
-        let turns_max = usize::from(CREDITS_MAX) * self.state.lock().index.order.len();
-        for keeps_used in (0..).map(|turn| turn < turns_max) {
-            let mut state = self.state.lock();
-            let spare = state.report.limit_bytes.saturating_sub(state.index.bytes);
-            let oldest = state.index.order.front().copied();
-            if spare >= bytes + writer.spare_bytes() {
-                return;
-            }
-            let Some(oldest) = oldest else {
-                return;
-            };
-            if keeps_used && state.index.defer_first() {
-                newest = writer.last_number;
-                continue;
-            }
-            let mut blocks = state.index.blocks_of(oldest);
-            // If a whole round that kept nothing else has not freed enough, the retained blocks exceed the budget.
-            let observer = state.observer.clone().filter(|_| oldest <= newest);
-            drop(state);
-            writer.open.take_if(|(next, _)| next.segment == oldest);
-            blocks.retain(|(_, row)| now_unix_ms < row.expires_unix_ms);
-            let is_retained =
-                |key: &BlockKey| observer.as_ref().is_some_and(|it| it.is_retained(key));
-            let (retained, mut used): (Vec<_>, Vec<_>) = blocks
-                .into_iter()
-                .partition(|(_, row)| is_retained(&row.key));
-            used.retain(|(_, row)| row.credits > 0 && keeps_used);
-            self.keep(writer, &retained, &used, spare);
-            // A retained block that could not be copied, as on a full disk, keeps its segment.
-            let is_uncopied =
-                |(at, _): &(Position, Summary)| self.state.lock().index.get(*at).is_some();
-            if retained.iter().any(is_uncopied) {
-                return;
-            }
-            if !used.is_empty() {
-                newest = writer.last_number;
-            }
-            // A power cut must leave one copy of a retained block.
-            while !retained.is_empty() && !writer.unsynced.is_empty() {
-                self.sync_oldest(writer);
-            }
-            let evicted = self.retire(writer, oldest);
-            self.state.lock().report.evicted += evicted;
-        }
-    }
-
-    /// Copies blocks to the open segment: all `retained` ones, and then the `used` ones until the spare bytes run out.
-    fn keep(
-        &self,
-        writer: &mut Writer,
-        retained: &[(Position, Summary)],
-        used: &[(Position, Summary)],
-        mut spare_bytes: u64,
-    ) {
-        for (number, (position, summary)) in retained.iter().chain(used).enumerate() {
-            let padding = direct::padding(1, summary.length.into()).len();
-            let bytes = u64::from(summary.length) + to_u64(padding + ROW_BYTES + 2 * HEADER_BYTES);
-            if number >= retained.len() && bytes > spare_bytes {
-                return;
-            }
-            let Some((record, payload)) = self.read_at(*position, summary) else {
-                continue;
-            };
-            spare_bytes = spare_bytes.saturating_sub(bytes);
-            let payload = vec![payload];
-            let is_written = self.append(
-                writer,
-                &[Arc::new(Block { record, payload })],
-                |state, _| {
-                    let moved = state.index.take(*position)?;
-                    state.erasures.insert(*position, moved.key);
-                    Some(moved.credits.saturating_sub(1))
-                },
-            );
-            if !is_written {
-                return;
-            }
-        }
-    }
-
     /// Removes a segment permanently, and returns how many blocks it had.
     pub(super) fn retire(&self, writer: &mut Writer, segment: u32) -> u64 {
         writer.open.take_if(|(next, _)| next.segment == segment);
@@ -324,7 +240,7 @@ impl Store {
         to_u64(blocks.len())
     }
 
-    fn sync_oldest(&self, writer: &mut Writer) {
+    pub(super) fn sync_oldest(&self, writer: &mut Writer) {
         if let Some(segment) = writer.unsynced.pop_first() {
             self.record_sync(writer, segment, self.sync(segment));
         }
@@ -434,6 +350,8 @@ impl Store {
     /// Removes the blocks of all other domains, and returns how many there were. Their rows need no erasing, because a domain that has
     /// ended never returns. Does blocking I/O.
     pub fn retain_domains(&self, domains: &[DomainTag]) -> u64 {
+        let is_open = |prefix: &DomainPrefix| domains.iter().any(|it| it.0.starts_with(prefix));
+        self.state.lock().shares.retain(|domain, _| is_open(domain));
         let is_ended = |row: &Summary| !domains.iter().any(|domain| row.is_in(domain));
         let segments = self.segments().into_iter();
         segments
@@ -462,6 +380,7 @@ impl Store {
             }
         }
         self.check_recovery(writer, now_unix_ms);
+        self.refill_write_budget(now_unix_ms);
         let status = self.state.lock().report.status;
         if status != Status::Failed {
             self.erase_rows(writer);

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 
 use ultrakv_base::to_u64;
 
+use super::Stores;
 use super::member::Space;
-use super::{Stores, scale};
+use crate::scale;
 
 /// The space of each open block folder, by its number.
 struct Spaces {
@@ -18,9 +19,14 @@ struct Spaces {
 }
 
 impl Spaces {
+    /// The folders on this one's device, itself among them.
+    fn sharers(&self, folder: &Space) -> impl Iterator<Item = &Space> {
+        self.open.values().filter(|it| it.device == folder.device)
+    }
+
     /// A folder's part of what its device has for the tier.
     fn available_in(&self, folder: &Space) -> u64 {
-        let sharers = || self.open.values().filter(|it| it.device == folder.device);
+        let sharers = || self.sharers(folder);
         let free_bytes = sharers().map(|it| it.free_bytes).max().unwrap_or(0);
         let bytes = sharers()
             .map(|it| it.used_bytes)
@@ -57,13 +63,17 @@ impl Stores {
             .any(|(other, member)| other != folder && member.has_room())
     }
 
-    /// Sets a folder's budget from the last measurements. Waits for its writer.
+    /// Sets a folder's budgets of space and of writes from the last measurements. Waits for its writer.
     pub(super) fn apply_budget(&self, folder: usize) {
         let spaces = self.spaces();
         let Some(own) = spaces.open.get(&folder) else {
             self.get(folder).set_budget(0, 0);
+            self.get(folder).set_write_budget(0);
             return;
         };
+        let day_bytes = self.plan.write_bytes_per_day.unwrap_or(own.total_bytes);
+        let sharers = to_u64(spaces.sharers(own).count());
+        self.get(folder).set_write_budget(day_bytes / sharers);
         let available = spaces.available();
         let percent = self.plan.available_percent;
         let allowed = percent.map_or(u64::MAX, |percent| scale(available, percent, 100));

@@ -32,6 +32,7 @@ pub(super) struct Found {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Space {
     pub(super) device: u64,
+    pub(super) total_bytes: u64,
     pub(super) free_bytes: u64,
     pub(super) used_bytes: u64,
 }
@@ -104,7 +105,9 @@ impl Member {
         progress: &dyn Fn(),
     ) -> Result<(), OpenError> {
         let free_bytes = storage.free_bytes()?;
+        let total_bytes = storage.total_bytes()?;
         let used_bytes = self.store.scan(storage, progress)?;
+        self.store.restore_write_budget(used_bytes);
         let found = Found {
             id: self
                 .store
@@ -115,6 +118,7 @@ impl Member {
         };
         *self.space.lock() = Some(Space {
             device,
+            total_bytes,
             free_bytes,
             used_bytes,
         });

@@ -9,9 +9,11 @@ use std::collections::BTreeMap;
 use ultrakv_base::{DebugUnwrap as _, to_u64, to_usize};
 use ultrakv_cache::BlockKey;
 
-use super::{Stores, scale};
+use super::Stores;
 use crate::format::Record;
 use crate::index::locate;
+use crate::scale;
+use crate::store::Worth;
 
 /// A folder is passed over if its queue is longer than twice the shortest one, plus this.
 const QUEUE_SLACK_BLOCKS: usize = 2;
@@ -47,6 +49,7 @@ struct Writable {
     queued_blocks: usize,
     limit_bytes: u64,
     has_room: bool,
+    declined: Option<Worth>,
 }
 
 impl Writable {
@@ -55,10 +58,10 @@ impl Writable {
     }
 }
 
-/// A key's place in the table of assignments, and its tag.
-fn place_and_tag(key: &BlockKey) -> (usize, u32) {
+/// A key's place in a table of this length, and its tag.
+pub(super) fn place_and_tag(key: &BlockKey, length: usize) -> (usize, u32) {
     let (_, hash) = locate(key);
-    let place = to_usize(hash % to_u64(ASSIGNMENTS));
+    let place = to_usize(hash % to_u64(length));
     (place, u32::try_from(hash >> 32).debug_unwrap_or(0))
 }
 
@@ -90,6 +93,7 @@ impl Stores {
                 queued_blocks: member.store.queue_length()?,
                 limit_bytes: member.store.limit_bytes(),
                 has_room: member.has_room(),
+                declined: member.store.declined_worth(),
             })
         });
         folders.collect()
@@ -161,13 +165,13 @@ impl Placement {
     }
 
     fn assignment(&self, key: &BlockKey) -> Option<Assignment> {
-        let (place, tag) = place_and_tag(key);
+        let (place, tag) = place_and_tag(key, ASSIGNMENTS);
         self.assignments.get(place)?.filter(|it| it.tag == tag)
     }
 
     fn assign(&mut self, key: &BlockKey, folder: usize, branches: u8) {
         self.assignments.resize(ASSIGNMENTS, None);
-        let (place, tag) = place_and_tag(key);
+        let (place, tag) = place_and_tag(key, ASSIGNMENTS);
         if let (Some(cell), Ok(folder)) = (self.assignments.get_mut(place), folder.try_into()) {
             *cell = Some(Assignment {
                 tag,
@@ -177,12 +181,12 @@ impl Placement {
         }
     }
 
-    /// The folder for a new branch, preferably one that need not evict.
+    /// The folder for a new branch, preferably one that has write budget left, and need not evict.
     fn least_loaded(&mut self, writable: &[Writable]) -> Option<usize> {
         let idlest = writable.iter().min_by_key(|it| it.queued_blocks)?;
         let load = |it: &Writable| self.loads.get(&it.folder).copied().unwrap_or(0);
         let candidates = writable.iter().filter(|it| it.keeps_up_with(idlest));
-        let chosen = candidates.min_by_key(|it| (!it.has_room, load(it)))?;
+        let chosen = candidates.min_by_key(|it| (it.declined, !it.has_room, load(it)))?;
         // A folder that was out of use does not get all new branches when it returns.
         let least = writable.iter().map(load).min()?;
         for load in self.loads.values_mut() {

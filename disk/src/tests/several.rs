@@ -39,7 +39,8 @@ fn start_several(disks: &Disks, numbers: &[usize]) -> Stores {
 fn offer_link(stores: &Stores, number: u16) -> usize {
     let (mut record, payload) = block(number.into(), 0, 1_000);
     (record.slot, record.depth) = (77, number);
-    stores.offer(record, vec![payload.into()], NOW).unwrap()
+    let offered = stores.offer(record, vec![payload.into()], Worth::New.into(), NOW);
+    offered.unwrap().unwrap()
 }
 
 /// Writes blocks of that chain, and returns the folder of each.

@@ -28,7 +28,7 @@ fn start_without(disks: &Disks, absent: Option<usize>) -> Stores {
     let plan = TierPlan {
         bytes_max: BUDGET,
         available_percent: Some(80),
-        is_striped: false,
+        ..TierPlan::default()
     };
     let stores = Stores::with_plan(member(0), false, (1..5).map(member).collect(), plan);
     // As on a member that has missed the deletion of another member's block.
@@ -47,7 +47,8 @@ fn demote(stores: &Stores, prompt: u32, depth: u32) {
     let (record, payload) = block(first + depth, 0, 2_000);
     let ancestors = (first..first + depth).rev().chain([SYSTEM_PROMPT]);
     stores.place(&record.key, 2_000, ancestors.map(key), NOW);
-    let folder = stores.offer(record, vec![payload.into()], NOW).unwrap();
+    let offered = stores.offer(record, vec![payload.into()], Worth::New.into(), NOW);
+    let folder = offered.unwrap().unwrap();
     while stores.get(folder).write_queued(NOW) {}
 }
 

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from ._components import Components
 from ._config import Options
+from ._disk import DiskTime
 from ._messages import Report, Sample
 from ._release import polled_step_max
 from ._vllm_config import VllmConfig
@@ -40,6 +41,8 @@ _SPARE_SHARE = 1 / 8
 # link on which a save takes longer than that share carries no late saves.
 _LATE_SHARE = 1 / 2
 _LATE_WAIT_SECONDS_MAX = 1.0
+# After a load from disk has run out of time, the disks count as busy for this long.
+_LATE_DISK_SECONDS = 10.0
 
 
 class _Step(NamedTuple):
@@ -87,9 +90,12 @@ class Costs:
         # Recent seconds of a byte. Saves stand in for loads until enough have been timed.
         self._loads: deque[float] = deque(maxlen=_LINK_SAMPLES)
         self._saves: deque[float] = deque(maxlen=_LINK_SAMPLES)
-        # The bytes of each load in progress, and when the last is expected to end.
+        # The bytes of each load from memory in progress, and when the last is expected to end.
         self._loading: dict[str, int] = {}
         self._link_free_at = -math.inf
+        # When each load from disk is expected to end.
+        self._disk_loads: dict[str, float] = {}
+        self._disk_paused_until = -math.inf
         self._declines = 0
         self._has_declined = False
 
@@ -118,13 +124,13 @@ class Costs:
         delay = self._in_whole_steps(self.round_trip(), situation)
         return self.pays(start, end, delay + self.round_trip(), situation)
 
-    def should_load(self, start: int, end: float, situation: Situation) -> bool:
+    def should_load(
+        self, start: int, end: float, situation: Situation, disk: DiskTime | None = None
+    ) -> bool:
         """Whether a load pays, with its wait for the loads before it."""
-        if self._declines >= _DECLINES_MAX and not self._loading:
+        if self._declines >= _DECLINES_MAX and not self._loading and disk is None:
             return True
-        queued = max(self._link_free_at - monotonic(), 0.0)
-        seconds = queued + self._load_seconds(start, end)
-        return seconds < self._options.timeout and self.pays(start, end, seconds, situation)
+        return self.pays(start, end, self._seconds_to_end(start, end, disk), situation)
 
     def trial_blocks(self, start: int, end: float, situation: Situation) -> int:
         """How many blocks of a declined hit to load all the same, to time the link again."""
@@ -171,6 +177,22 @@ class Costs:
         byte_seconds = self._byte_seconds()
         return self._components.hit_bytes(start, end) * byte_seconds
 
+    def _seconds_to_end(self, start: int, end: float, disk: DiskTime | None) -> float:
+        """From now until a new load would end. One from memory never waits for the disks."""
+        free_at = self._link_free_at
+        seconds = self._load_seconds(start, end)
+        if disk:
+            free_at = max(
+                free_at, disk.free_at, self._disk_paused_until, *self._disk_loads.values()
+            )
+            seconds += disk.seconds
+        return max(free_at - monotonic(), 0.0) + seconds
+
+    def disk_seconds_left(self, request_id: str) -> float | None:
+        """Until a load is expected to end, if it reads from disk."""
+        ends_at = self._disk_loads.get(request_id)
+        return None if ends_at is None else max(ends_at - monotonic(), 0.0)
+
     def round_trip(self) -> float:
         return min(self._lookups.copy(), default=0.0)
 
@@ -178,11 +200,18 @@ class Costs:
         """The seconds that a transfer is allowed whatever its size."""
         return min(_ROUND_TRIPS * self.round_trip(), self._options.lookup_timeout / 5)
 
-    def time_limit(self, start: int, end: float) -> float:
-        """The seconds after which the engine stops waiting for a transfer of these blocks."""
+    def load_limit(self, start: int, end: float, disk: DiskTime | None = None) -> float:
+        """The seconds after which a load of these blocks is given up."""
+        seconds = self._load_seconds(start, end)
+        if disk:
+            seconds += max(disk.free_at - monotonic(), 0.0) + disk.seconds
         # Two loads can share the link.
-        expected = max(self.prefill_seconds(start, end), 2 * self._load_seconds(start, end))
-        return min(self._options.patience + self.round_trips() + expected, self._options.timeout)
+        expected = max(self.prefill_seconds(start, end), 2 * seconds)
+        return self._options.patience + self.round_trips() + expected
+
+    def save_limit(self, start: int, end: float) -> float:
+        """The seconds after which the engine stops waiting for a save of these blocks."""
+        return min(self.load_limit(start, end), self._options.timeout)
 
     def spare_seconds(self) -> float:
         """How long the scheduler can wait without delaying the model, which runs a prefill."""
@@ -234,13 +263,19 @@ class Costs:
     def declined_load(self) -> None:
         self._has_declined = True
 
-    def begin_load(self, request_id: str, start: int, end: float) -> None:
+    def begin_load(
+        self, request_id: str, start: int, end: float, disk: DiskTime | None = None
+    ) -> None:
+        if disk:
+            self._disk_loads[request_id] = monotonic() + self._seconds_to_end(start, end, disk)
+            return
         self._loading[request_id] = self._components.hit_bytes(start, end)
         self._link_free_at = max(self._link_free_at, monotonic()) + self._load_seconds(start, end)
         self._declines = 0
 
     def end_load(self, request_id: str) -> None:
         self._loading.pop(request_id, None)
+        self._disk_loads.pop(request_id, None)
         byte_seconds = self._byte_seconds()
         self._link_free_at = monotonic() + sum(self._loading.values()) * byte_seconds
 
@@ -252,6 +287,8 @@ class Costs:
             it.seconds / it.bytes for it in report.save_samples if it.bytes >= _SAMPLE_BYTES_MIN
         ]:
             self._saves.append(max(saves))
+        if report.late_disk_loads:
+            self._disk_paused_until = monotonic() + _LATE_DISK_SECONDS
         if report.late_loads:
             # The circuit breaker takes over, and closes only once the link has changed.
             self._loads.clear()

@@ -402,7 +402,7 @@ class Holds:
 
         number = self._start_save(prompt, save, on_stored)
         # It may wait for those before it.
-        seconds = self._costs.time_limit(0, self._saving_pages() + len(blocks))
+        seconds = self._costs.save_limit(0, self._saving_pages() + len(blocks))
         self._saving[number] = _LateSave(set(pages), monotonic() + seconds)
 
     def _return_pages(self, places: list[Place], owners: list[_Chain | _Release | None]) -> None:

@@ -176,7 +176,7 @@ class Keeps:
             except UltraKVError as error:
                 refusal = Retention(0, 0, error.code)
                 # What the other chains keep of earlier turns must still be renewed.
-                if error.code in ("retention_quota", "retention_full"):
+                if error.code in ("retention_quota", "retention_full", "retention_write_budget"):
                     continue
                 break
             if kept.limit:

@@ -16,6 +16,7 @@ from ._breaker import OUTAGES
 from ._catalog import Catalog
 from ._components import Components
 from ._costs import Costs
+from ._disk import DiskTime, in_memory, read_seconds
 from ._health import Health
 from ._names import Division, Name, Scope
 from ._stats import Counters
@@ -42,6 +43,8 @@ class Query(NamedTuple):
     tails: Tails | None = None
     # The one lookup of a request that counts as a use of its checkpoint.
     is_turn: bool = False
+    # Whether its result decides on a load, which needs the time of the disks.
+    is_for_load: bool = False
 
 
 class Hit(NamedTuple):
@@ -50,6 +53,8 @@ class Hit(NamedTuple):
     # The blocks that all chains have.
     cached: int
     division: Division | None
+    # `None` if all that it needs is in memory.
+    disk: DiskTime | None = None
 
 
 class Lookup:
@@ -156,6 +161,7 @@ class Lookups:
             attachments,
             spans=self._components.spans(attachments.values()) if query.is_turn else (),
             tails=tails if tails and tails.attachments else None,
+            disk=query.is_for_load,
             prefetch=query.prefetch,
             count_as=count_as,
             timeout=max(lookup.deadline - monotonic(), self._timeout / 2),
@@ -176,37 +182,73 @@ class Lookups:
         finally:
             lookup.end_request()
 
-    def longest_hit(self, lookup: Lookup, local: int, last: int) -> Hit:
+    def longest_hit(self, lookup: Lookup, local: int, last: int, *, with_disk: bool = True) -> Hit:
         """The hit that ends latest, from block `local` to `last`. The own division wins a tie."""
-        hits = (self._hit(lookup, division, local, last) for division in list(lookup.matches))
+        hits = []
+        for division in list(lookup.matches):
+            matches = lookup.complete(division)
+            if not with_disk:
+                matches = [in_memory(match, local) for match in matches]
+            hits.append(self._hit(lookup, division, matches, local, last))
         return max(hits, key=lambda hit: hit.end)
 
-    def _hit(self, lookup: Lookup, division: Division | None, local: int, last: int) -> Hit:
+    def _hit(
+        self,
+        lookup: Lookup,
+        division: Division | None,
+        matches: list[Checkpoints],
+        local: int,
+        last: int,
+    ) -> Hit:
         components = self._components
-        cached = min(lookup.cached(division) - components.dropped, last)
-        attached = [pair for match in lookup.complete(division) for pair in match.attached.items()]
+        blocks = min((match.blocks for match in matches), default=0)
+        cached = min(blocks - components.dropped, last)
+        attached = [pair for match in matches for pair in match.attached.items()]
 
         def is_complete(name: str, flags: bytes, end: int) -> bool:
-            first = components.first_needed(components.attachment_of(name), end)
-            return flags.find(0, max(local, first), end) < 0
+            needed = self._needed(name, local, end)
+            return flags.find(0, needed.start, needed.stop) < 0
 
-        tail = max(local, self._last_tail(lookup, division, cached))
-        for end in range(cached, int(tail), -1):
-            if all(is_complete(name, flags, end) for name, flags in attached):
-                return Hit(end, cached, division)
-        return Hit(tail, cached, division)
-
-    def _last_tail(self, lookup: Lookup, division: Division | None, cached: int) -> float:
-        """The position of the last tail that all chains have, or 0."""
         tails = lookup.query.tails
-        flags = [match.tails for match in lookup.complete(division) if match.attached]
-        if tails is None or not flags:
-            return 0
-        number = max(0, cached + 1 - tails.after) * tails.each
-        while (number := flags[0].rfind(1, 0, number)) >= 0:
-            if all(others[number : number + 1] == b"\1" for others in flags):
-                return self._components.tail_position(tails, number)
-        return 0
+        number = _last_tail(tails, matches, cached)
+        tail = components.tail_position(tails, number) if tails and number >= 0 else 0
+        for end in range(cached, int(max(local, tail)), -1):
+            if all(is_complete(name, flags, end) for name, flags in attached):
+                return Hit(end, cached, division, self._disk_time(lookup, matches, local, end))
+        if tail <= local:
+            return Hit(local, cached, division)
+        disk = self._disk_time(lookup, matches, local, int(tail), tail=number)
+        return Hit(tail, cached, division, disk)
+
+    def _needed(self, name: str, local: int, end: int) -> range:
+        """The blocks whose attachments of this name a load from `local` to `end` needs."""
+        first = self._components.first_needed(self._components.attachment_of(name), end)
+        return range(max(local, first), end)
+
+    def _disk_time(
+        self,
+        lookup: Lookup,
+        matches: list[Checkpoints],
+        local: int,
+        end: int,
+        tail: int | None = None,
+    ) -> DiskTime | None:
+        """That of the blocks `local` to `end`, with their checkpoint or the tail of this number."""
+        seconds = 0.0
+        for match in matches:
+            if not match.disk.runs:
+                continue
+            if tail is None:
+                checkpoint = [
+                    *(self._needed(name, local, end) for name in match.attached),
+                    range(0),
+                ]
+            else:
+                checkpoint = [*(range(0) for _ in match.attached), range(tail, tail + 1)]
+            seconds += read_seconds(match, [range(local, end), *checkpoint])
+        if not seconds:
+            return None
+        return DiskTime(lookup.ended + max(it.disk.wait_seconds for it in matches), seconds)
 
     def note_outage(self, cause: str) -> None:
         ping = self._open(PING, Scope())
@@ -236,6 +278,18 @@ class Lookups:
     def close(self) -> None:
         self._background.shutdown(cancel_futures=True)
         self._pool.shutdown(cancel_futures=True)
+
+
+def _last_tail(tails: Tails | None, matches: list[Checkpoints], cached: int) -> int:
+    """The number of the last tail that all chains have, or -1."""
+    flags = [match.tails for match in matches if match.attached]
+    if tails is None or not flags:
+        return -1
+    number = max(0, cached + 1 - tails.after) * tails.each
+    while (number := flags[0].rfind(1, 0, number)) >= 0:
+        if all(others[number : number + 1] == b"\1" for others in flags):
+            break
+    return number
 
 
 def _is_whole(match: Checkpoints, blocks: int) -> bool:

@@ -55,6 +55,7 @@ class Transfer:
 class Load(Transfer):
     # How long it may run.
     seconds: float
+    reads_disk: bool
 
 
 @dataclass
@@ -122,8 +123,9 @@ class Report(KVConnectorWorkerMetadata):
     names: list[Names] = field(default_factory=list)
     load_samples: list[Sample] = field(default_factory=list)
     save_samples: list[Sample] = field(default_factory=list)
-    # The requests whose loads ran out of time.
+    # The requests whose loads ran out of time: from memory, and from disk.
     late_loads: list[str] = field(default_factory=list)
+    late_disk_loads: list[str] = field(default_factory=list)
     # The errors of requests to which no node responded.
     outages: list[str] = field(default_factory=list)
     # The pages of transfers that were given up while a node may still use them, and those that

@@ -32,8 +32,8 @@ _AHEAD_MAX = 64
 # The prefixes of this many requests at the head of the queue are prefetched. More could evict
 # each other before they are used.
 _PREFETCHED_MAX = 16
-# A result is fresh in the step after its lookup, and for this long. A whole hit can only shrink,
-# and its load would show that.
+# A result is fresh in the step after its lookup, and for this long. A whole hit in memory can
+# only shrink, and its load would show that.
 _FRESH_SECONDS = 0.2
 _FRESH_HIT_SECONDS = 2.0
 
@@ -142,19 +142,36 @@ class Queue:
             # that diverges here can hit.
             boundary = hit.cached * self._size
             request.shared_prefix_boundary = max(request.shared_prefix_boundary, boundary)
-        if self._waits_for_load(state, hit) or self._waits_for_save(state, lookup, hit):
+        if self._waits_for_load(state, hit, situation) or self._waits_for_save(state, lookup, hit):
             return None
         if hit.end == state.local:
             return 0
         if not self._costs.pays(state.local, hit.end, 0.0, situation):
             state.waiting.skipped = Skip.SHORT
             return 0
-        if not self._costs.should_load(state.local, hit.end, situation):
+        if hit.disk:
+            hit = self._paying_prefix(state, lookup, hit, situation)
+            state.waiting.hit = hit
+            if hit.end == state.local:
+                return 0
+        if not hit.disk and not self._costs.should_load(state.local, hit.end, situation):
             state.waiting.skipped = Skip.SLOW
             return self._costs.trial_blocks(state.local, hit.end, situation) * self._size
         if self._waits_for_pages(state, hit):
             return None
         return self._components.tokens(hit.end - state.local)
+
+    def _paying_prefix(
+        self, state: RequestState, lookup: Lookup, hit: Hit, situation: Situation
+    ) -> Hit:
+        """The whole hit if the part that needs a disk pays, and otherwise the part before."""
+        last = self._last_hit(state)
+        prefix = self._lookups.longest_hit(lookup, state.local, last, with_disk=False)
+        starts = (int(prefix.end), state.local)
+        if all(self._costs.should_load(it, hit.end, situation, hit.disk) for it in starts):
+            return hit
+        state.waiting.skipped = Skip.DISK
+        return prefix
 
     def _situation(self, state: RequestState) -> Situation:
         own = state.request.num_tokens - state.local * self._size
@@ -166,11 +183,14 @@ class Queue:
         has_prompts = behind > 0 or not self._running.isdisjoint(self.prefilling)
         return Situation(self.has_running(), has_prompts, backlog)
 
-    def _waits_for_load(self, state: RequestState, hit: Hit) -> bool:
+    def _waits_for_load(self, state: RequestState, hit: Hit, situation: Situation) -> bool:
         if hit.end == state.local:
             return False
-        must_wait = self._costs.must_time_link() or self._is_being_loaded(state, int(hit.end))
-        return must_wait and self._may_wait(state, Awaited.LOAD, self._timeout)
+        must_wait = self._costs.must_time_link() or self._is_being_loaded(state, hit, situation)
+        if not must_wait:
+            return False
+        seconds = max(self._timeout, self._costs.load_limit(state.local, hit.end))
+        return self._may_wait(state, Awaited.LOAD, seconds)
 
     def _waits_for_pages(self, state: RequestState, hit: Hit) -> bool:
         began = monotonic()
@@ -180,16 +200,28 @@ class Queue:
         seconds = self._costs.late_wait_seconds(state.local, hit.end)
         return not are_saved and self._may_wait(state, Awaited.PAGES, seconds)
 
-    def _is_being_loaded(self, state: RequestState, end: int) -> bool:
+    def _is_being_loaded(self, state: RequestState, hit: Hit, situation: Situation) -> bool:
         """Whether another load will put the prefix, or a usable part, into vLLM's own cache."""
         if not self.loading or not self._has_own_cache:
             return False
-        if self._components.attachments:
-            key = self._components.key(state.request, end - 1)
-            return any(keys[-1] == key for keys in self.loading.values())
-        at = state.local + self._components.dropped
-        key = self._components.key(state.request, at)
-        return any(keys[at : at + 1] == [key] for keys in self.loading.values())
+        end = int(hit.end)
+
+        def is_useful(keys: list[bytes], at: int) -> bool:
+            if self._components.attachments:
+                return keys[-1] == self._components.key(state.request, end - 1)
+            return keys[at : at + 1] == [self._components.key(state.request, at)]
+
+        for request_id, keys in self.loading.items():
+            seconds = self._costs.disk_seconds_left(request_id)
+            if seconds is None:
+                is_awaited = is_useful(keys, state.local + self._components.dropped)
+            else:
+                # A load from disk can be long, so it must bring the whole hit, and in time.
+                is_quick = self._costs.pays(state.local, end, seconds, situation)
+                is_awaited = hit.disk is not None and is_quick and is_useful(keys, end - 1)
+            if is_awaited:
+                return True
+        return False
 
     def _waits_for_save(self, state: RequestState, lookup: Lookup, hit: Hit) -> bool:
         may_wait = lookup.complete(hit.division) and self._health.may_wait_for_saves()
@@ -197,7 +229,7 @@ class Queue:
             state.waiting.since.pop(Awaited.SAVE, None)
             return False
         if self._may_wait(
-            state, Awaited.SAVE, self._costs.time_limit(state.local, self._last_hit(state))
+            state, Awaited.SAVE, self._costs.save_limit(state.local, self._last_hit(state))
         ):
             return True
         self._health.stop_waiting_for_saves()
@@ -276,7 +308,8 @@ class Queue:
         hit = self._hit(state, lookup)
         if lookup.began < self._stored_at(state, hit) < math.inf:
             return False
-        seconds = _FRESH_HIT_SECONDS if hit.end >= self._reach(state) else _FRESH_SECONDS
+        is_settled = hit.end >= self._reach(state) and not hit.disk
+        seconds = _FRESH_HIT_SECONDS if is_settled else _FRESH_SECONDS
         return self._step <= state.waiting.lookup_step + 1 or monotonic() < lookup.ended + seconds
 
     def _refresh(
@@ -287,7 +320,7 @@ class Queue:
         if waiting.lookup and self._is_fresh(state, waiting.lookup):
             return waiting.lookup
         others = tuple(self._catalog.divisions_to_search())
-        query = self._query(state)._replace(others=others, prefetch=prefetch)
+        query = self._query(state)._replace(others=others, prefetch=prefetch, is_for_load=True)
         # An early result, or one that another division may beat, is counted at admission.
         if turn and not others and not waiting.is_counted:
             pays = self._costs.should_load(state.local, self._reach(state), turn)

@@ -95,6 +95,7 @@ class Skip(enum.Enum):
 
     DOWN = "loads_skipped_down"
     SLOW = "loads_skipped_slow"
+    DISK = "loads_skipped_disk"
     SHORT = "loads_skipped_short"
 
 

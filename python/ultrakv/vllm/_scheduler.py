@@ -26,11 +26,11 @@ from ._handovers import Handovers
 from ._health import Health
 from ._holds import Holds
 from ._keeps import Keeps
-from ._lookups import Lookups, OpenCache, Query
+from ._lookups import Hit, Lookups, OpenCache, Query
 from ._marks import Marks
 from ._media import Media
 from ._messages import Load, Report, Run, Save, Step, adapter_id
-from ._names import Division, Scope
+from ._names import Scope
 from ._origins import Origins
 from ._queue import Queue
 from ._release import wake
@@ -272,27 +272,27 @@ class Scheduler:
             state.restored = state.local
             state.restored_tail = 0
         if external_tokens:
-            self._load(
-                state, blocks.get_block_ids(), end, waited.hit.division if waited.hit else None
-            )
+            self._load(state, blocks.get_block_ids(), end, waited.hit)
 
-    def _load(
-        self, state: RequestState, tables: Tables, end: float, division: Division | None
-    ) -> None:
+    def _load(self, state: RequestState, tables: Tables, end: float, hit: Hit | None) -> None:
         request = state.request
+        division = hit.division if hit else None
+        disk = hit.disk if hit else None
         self._origins.inherit(state, tables)
         prompt = self._send_keys(state)
         state.loaded = self._components.tokens(end)
         blocks = state.loaded // self._size
         runs = self._components.runs_to_load(state.hashed(), tables, state.local, state.loaded)
-        seconds = self._costs.time_limit(state.local, end)
+        seconds = self._costs.load_limit(state.local, end, disk)
         adapter = request.lora_request
-        load = Load(prompt.number, blocks, runs, adapter, state.scope, division, seconds)
+        load = Load(
+            prompt.number, blocks, runs, adapter, state.scope, division, seconds, bool(disk)
+        )
         self.events.loads_from(division)
         self._step.loads[request.request_id] = load
         self._loads[request.request_id] = (load, prompt.keys)
         self._queue.loading[request.request_id] = self._components.keys(request, blocks)
-        self._costs.begin_load(request.request_id, state.local, end)
+        self._costs.begin_load(request.request_id, state.local, end, disk)
 
     def _send_keys(self, state: RequestState) -> Prompt:
         """Gives the workers those of the request's keys that they do not have yet."""
@@ -588,7 +588,7 @@ class Scheduler:
             lookup.is_done(self._options.lookup_timeout)
             return self._lookups.longest_hit(lookup, 0, last).end >= last
 
-        seconds = self._costs.time_limit(0, state.computed)
+        seconds = self._costs.save_limit(0, state.computed)
         self.handovers.add(state.request.request_id, save, seconds, is_stored)
 
     def save_tail(self, request: Request, tables: Tables, states: list[OfferedState]) -> None:
@@ -666,7 +666,7 @@ class Scheduler:
         for cause in report.outages:
             self._lookups.note_outage(cause)
         if report.late_loads:
-            # One is enough to pause all loads.
+            # One from memory is enough to pause all loads.
             load, keys = self._loads[report.late_loads[0]]
             query = Query(
                 Keys(keys[: load.blocks]), adapter_id(load.adapter), load.scope, load.division

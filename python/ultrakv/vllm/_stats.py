@@ -27,6 +27,7 @@ _WARNING_INTERVAL_SECONDS = 30.0
 SKIPS = {
     "loads_skipped_down": "Requests that were computed, because no node responds.",
     "loads_skipped_slow": "Requests that were computed, because the link is too slow to load.",
+    "loads_skipped_disk": "Requests that computed what was on disk, because the disk is too slow.",
     "saves_skipped_down": "Saves that were skipped, because no node responds.",
     "saves_skipped_backlog": "Saves that were skipped, because earlier ones had not ended.",
     "saves_given_up": "Saves that were given up, because the engine needed their pages.",

@@ -4,6 +4,7 @@ and reports their ends.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import math
@@ -63,6 +64,15 @@ class _Task(Generic[T]):
     held: list[int] = field(default_factory=list)
 
 
+@dataclass
+class _Lane:
+    """Threads for loads. Those from disk have their own, so that they delay none from memory."""
+
+    pool: ThreadPoolExecutor
+    # When one of its loads last ran out of time. Its threads set this too.
+    late_at: float = -math.inf
+
+
 class LoadResult(NamedTuple):
     # The pages that were not filled.
     missing: list[int]
@@ -79,7 +89,12 @@ class Worker:
         self._weights = weights
         self._options = options
         self._counters = counters
-        self._loader = ThreadPoolExecutor(LOAD_THREADS, "ultrakv-load", shard.select_device)
+        self._memory_lane = _Lane(
+            ThreadPoolExecutor(LOAD_THREADS, "ultrakv-load", shard.select_device)
+        )
+        self._disk_lane = _Lane(
+            ThreadPoolExecutor(LOAD_THREADS, "ultrakv-load-disk", shard.select_device)
+        )
         self._saver = ThreadPoolExecutor(_SAVE_THREADS, "ultrakv-save", shard.select_device)
         self._namer = ThreadPoolExecutor(1, "ultrakv-name", shard.select_device)
         self._prompts: dict[int, _Prompt] = {}
@@ -98,10 +113,8 @@ class Worker:
         self._report = Report()
         self._warned_since = 0
         self._discarded_before = 0
-        # Other threads set these: the last error of a request to which no node responded, and
-        # when a load last ran out of time.
+        # Other threads set this: the last error of a request to which no node responded.
         self._outages: deque[str] = deque(maxlen=1)
-        self._late_at = -math.inf
 
     # On the model's thread.
 
@@ -129,18 +142,22 @@ class Worker:
             naming = naming or self._namer.submit(self._name, self._weights.identity(adapter))
             self._names[number] = (step.number, naming)
 
-    def _job(self, fence: GpuEvent | None, ttl: float | None = None) -> Job:
-        now = monotonic()
-        return Job(fence, now, now + self._options.timeout, ttl)
+    def _lane(self, load: Load) -> _Lane:
+        return self._disk_lane if load.reads_disk else self._memory_lane
 
     def _start_load(self, request_id: str, load: Load) -> None:
-        job = self._job(self._shard.fence() if self._shard.fences_loads else None)
-        if sum(stalled.future.running() for stalled in self._stalled_loads) >= LOAD_THREADS:
+        now = monotonic()
+        fence = self._shard.fence() if self._shard.fences_loads else None
+        # This deadline is for its wait in the queue.
+        job = Job(fence, now, now + max(self._options.timeout, load.seconds))
+        lane = self._lane(load)
+        stalled = [it for it in self._stalled_loads if self._lane(it.transfer) is lane]
+        if sum(it.future.running() for it in stalled) >= LOAD_THREADS:
             # No thread is free to run it, so it fails at once.
             job.deadline = 0
         prompt = self._prompts[load.prompt]
         weights = self._weights.identity(load.adapter)
-        future = self._loader.submit(self._load, job, load, prompt, weights)
+        future = lane.pool.submit(self._load, job, load, prompt, weights)
         self._loads[request_id] = _Task(future, job, load, prompt)
 
     def end(self, step: Step) -> None:
@@ -166,7 +183,8 @@ class Worker:
     def _start_save(
         self, save: Save, prompt: _Prompt, weights: Identity, fence: GpuEvent | None
     ) -> _Task[Save]:
-        job = self._job(fence, save.ttl)
+        now = monotonic()
+        job = Job(fence, now, now + self._options.timeout, save.ttl)
         earlier = [it.future for it in self._saves.values() if _adds_to(it, prompt, save)]
         future = self._saver.submit(self._save, job, save, prompt, weights, earlier)
         return _Task(future, job, save, prompt)
@@ -238,8 +256,10 @@ class Worker:
             elif load.future.done():
                 ended[request_id] = load.future.result()
         for request_id, result in ended.items():
-            del self._loads[request_id]
-            if result.is_late:
+            load = self._loads.pop(request_id)
+            if result.is_late and load.transfer.reads_disk:
+                self._report.late_disk_loads.append(request_id)
+            elif result.is_late:
                 self._report.late_loads.append(request_id)
         return ended
 
@@ -282,7 +302,7 @@ class Worker:
         for load in self._loads.values():
             if not load.is_given_up and not load.future.done() and self._is_late(load):
                 self._give_up(load, self._stalled_loads)
-                self._late_at = monotonic()
+                self._lane(load.transfer).late_at = monotonic()
                 if load.future.cancelled():
                     self._counters.add(loads=1, load_failures=1)
                 elif load.held:
@@ -297,7 +317,7 @@ class Worker:
         """
         job = load.job
         if job.began is None:
-            return job.created < self._late_at or monotonic() > job.deadline
+            return job.created < self._lane(load.transfer).late_at or monotonic() > job.deadline
         pages = sum(len(run.pages) for run in self._shard.own_runs(load.transfer.runs))
         allowed = max(self._options.patience, job.awaited / max(1, pages) * load.transfer.seconds)
         return monotonic() > min(job.began + allowed, job.deadline + _GRACE_SECONDS)
@@ -315,7 +335,8 @@ class Worker:
 
     def close(self) -> None:
         self._namer.shutdown(cancel_futures=True)
-        self._loader.shutdown(wait=not self._stalled_loads, cancel_futures=True)
+        for lane in (self._memory_lane, self._disk_lane):
+            lane.pool.shutdown(wait=not self._stalled_loads, cancel_futures=True)
         self._saver.shutdown()
         self._shard.copier.close()
 
@@ -336,14 +357,17 @@ class Worker:
     def _load(self, job: Job, load: Load, prompt: _Prompt, weights: Identity) -> LoadResult:
         job.wait_for_model()
         began = monotonic()
+        lane = self._lane(load)
+        # A load from disk does not show the link's rate.
+        timing = contextlib.nullcontext() if load.reads_disk else self._load_meter.timing(job)
         try:
             # Loads that wait behind a late one would be late too.
-            if job.created > self._late_at:
-                job.deadline = min(job.deadline, began + load.seconds)
+            if job.created > lane.late_at:
+                job.deadline = began + load.seconds
                 job.began = began
                 job.keys = with_handles(prompt.keys[: load.blocks], prompt.handles)
                 if naming := self._shard.naming(weights):
-                    with self._load_meter.timing(job):
+                    with timing:
                         self._shard.load(job, load, naming)
         except Exception as error:  # vLLM recomputes, whatever went wrong.
             self._counters.warn("A load from UltraKV failed: %s", error)
@@ -355,7 +379,7 @@ class Worker:
         # A node ends a slow request a little before its deadline.
         is_late = bool(missing) and seconds >= 0.8 * load.seconds and not job.is_abandoned
         if is_late:
-            self._late_at = monotonic()
+            lane.late_at = monotonic()
         return LoadResult(missing, is_late)
 
     def _save(

@@ -22,6 +22,11 @@ def settings(memory_bytes, disk_bytes, folder=None):
     return {"cache": {"bytes_max": memory_bytes}, "persistence": persistence, "limits": LIMITS}
 
 
+def without_write_budget(settings):
+    """For a test that writes a small volume over many times."""
+    return settings | {"persistence": settings["persistence"] | {"write_bytes_per_day": 1 << 50}}
+
+
 def status(node):
     return json.loads(node.get("/status", "admin")[1])
 

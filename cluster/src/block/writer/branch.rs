@@ -181,7 +181,7 @@ impl ChainWriter {
             let paged = block_bytes
                 .max(1)
                 .next_multiple_of(parts.cache.page_bytes().into());
-            let blocks = best.memory_bytes.saturating_add(best.disk_bytes) / paged;
+            let blocks = best.capacity_bytes() / paged;
             self.span = placement::span(first, to_usize(blocks));
         }
         if first > 0 && first == self.span.start {

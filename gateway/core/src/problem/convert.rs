@@ -124,7 +124,9 @@ impl From<PurgeError> for Problem {
 impl From<RetainError> for Problem {
     fn from(error: RetainError) -> Self {
         let status = match error {
-            RetainError::Quota | RetainError::Full => StatusCode::INSUFFICIENT_STORAGE,
+            RetainError::Quota | RetainError::Full | RetainError::WriteBudget => {
+                StatusCode::INSUFFICIENT_STORAGE
+            }
             RetainError::NotCached => StatusCode::CONFLICT,
             _ => StatusCode::GATEWAY_TIMEOUT,
         };

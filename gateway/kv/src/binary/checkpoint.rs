@@ -198,6 +198,23 @@ impl Attached<'_> {
         bytes
     }
 
+    /// The cached attachments from block `first` on, and then the cached tails: each with the number of its name, its own, and its
+    /// parts. The tails have the number after the last name's.
+    pub(super) fn cached(
+        &self,
+        first: usize,
+    ) -> impl Iterator<Item = (usize, usize, Vec<BlockAddress>)> {
+        let names = self.flags.len();
+        let of_name = move |name: usize| {
+            let is_cached = move |block: &usize| self.flags[name][block - self.blocks.start];
+            let blocks = (first..self.blocks.end).filter(is_cached);
+            blocks.map(move |block| (name, block, self.parts(name, block)))
+        };
+        let tails = self.tails.iter();
+        let tails = tails.map(move |tail| (names, *tail, self.tail_parts(*tail)));
+        (0..names).flat_map(of_name).chain(tails)
+    }
+
     pub(super) fn checkpoint(&self) -> Option<Checkpoint> {
         let end = self.last_whole_end();
         let mut tails = self.tails.as_slice();

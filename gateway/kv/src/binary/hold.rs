@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 use serde_json::json;
-use ultrakv_actors::RequestError;
+use ultrakv_actors::{Disk, RequestError};
 use ultrakv_cache::BlockAddress;
 use ultrakv_cache::Hold;
 use ultrakv_cluster::ClusterHandle;
@@ -39,7 +39,7 @@ impl Session {
         let chain = request.addresses();
         let capacity = cache.capacity(domain, request.deadline).await?;
         // With a disk tier, eviction loses nothing. Evicting held blocks first would only make their next load a read from disk.
-        let has_disk = capacity.disk_bytes > 0;
+        let has_disk = cache.disk().is_some_and(Disk::is_writable);
         let present = if has_disk {
             cache.match_prefix(domain, chain, request.deadline).await?
         } else {

@@ -78,6 +78,11 @@ impl Placement {
     pub(super) fn cached(&self) -> usize {
         self.holders.iter().map(|(_, blocks)| blocks).sum()
     }
+
+    pub(super) fn holder_of_each(&self) -> impl Iterator<Item = NodeId> {
+        let holders = self.holders.iter();
+        holders.flat_map(|(node, blocks)| std::iter::repeat_n(*node, *blocks))
+    }
 }
 
 impl Session {
@@ -100,7 +105,7 @@ impl Session {
                 .prefetch()
                 .arrived(&request.domain, chain, 0, None);
         }
-        let (attachment_flags, usable) = request.use_hit(cluster, found.cached()).await?;
+        let (description, usable) = request.use_hit(cluster, &found).await?;
         request.count_lookup(cluster, unresolved, &found, usable);
         if let Some(span) = span {
             span.set("ultrakv.hit_blocks", usable);
@@ -113,9 +118,7 @@ impl Session {
             node,
             is_cached: false,
         };
-        let holders = found.holders.into_iter();
-        let holders = holders.flat_map(|(node, blocks)| std::iter::repeat_n(node, blocks));
-        let mut locations: Vec<Location> = holders.map(cached_at).collect();
+        let mut locations: Vec<Location> = found.holder_of_each().map(cached_at).collect();
         let mut body = Vec::new();
         if self.version > 1 {
             locations.extend(found.target.map(missing_at));
@@ -156,7 +159,7 @@ impl Session {
                 number
             });
         }
-        body.extend(attachment_flags);
+        body.extend(description);
         body.extend(to_json(&nodes));
         Ok(body)
     }
@@ -195,20 +198,24 @@ impl Session {
 }
 
 impl Request {
-    /// Returns the flags of the cached blocks' attachments, and how many of those blocks a turn can use. It counts the turn's use, and
-    /// prefetches the hit from disk if that is requested.
+    /// Returns the flags of the cached blocks' attachments with any disk part, and how many of those blocks a turn can use. It counts the
+    /// turn's use, and prefetches the hit from disk if that is requested.
     async fn use_hit(
         &self,
         cluster: &ClusterHandle,
-        cached: usize,
+        found: &Placement,
     ) -> Result<(Vec<u8>, usize), RequestError> {
-        let end = self.start + cached;
+        let end = self.start + found.cached();
         let first = if self.is_turn() {
             self.start.saturating_sub(ATTACHED_BLOCKS_MAX)
         } else {
             self.start
         };
         let attached = self.find_attached(cluster, first..end).await?;
+        let mut description = attached.encode(self.start);
+        if self.prompt.disk {
+            description.extend(self.disk_part(cluster, found, &attached).await?);
+        }
         let checkpoint = attached.checkpoint();
         let resumed = checkpoint.as_ref().map_or(0, |it| it.blocks);
         if self.prefetch {
@@ -222,6 +229,6 @@ impl Request {
             let _busy = self.count_turn(cluster, end, checkpoint).await;
         }
         let usable = resumed.saturating_sub(self.start);
-        Ok((attached.encode(self.start), usable))
+        Ok((description, usable))
     }
 }

@@ -3,6 +3,7 @@
 //! `docs/reference/binary-protocol.md` is the specification, and `ultrakv_wire::client` parses the frames.
 
 mod checkpoint;
+mod disk;
 mod fallback;
 mod gpu;
 mod handles;
@@ -121,6 +122,10 @@ struct NodesResponse {
     /// The most parts that a block can have. Only in `HELLO`.
     #[serde(skip_serializing_if = "Option::is_none")]
     parts_max: Option<u8>,
+    /// Whether the node has a disk tier. Only in `HELLO`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(ignore)]
+    disk: Option<bool>,
     /// The bytes and the tokens that the service can store without evicting a block. Only in a `HELLO` that asks for it.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(ignore)]
@@ -163,6 +168,7 @@ impl NodesResponse {
             prompts: None,
             prompts_version: None,
             parts_max: None,
+            disk: None,
             free: None,
             nodes: nodes.collect(),
         }

@@ -16,7 +16,7 @@ use super::namespace::Request;
 use super::store::Outcome;
 
 /// Version 2 adds `engine`, `prefix` and `reserve`, version 3 `hold` and `late`, version 4 `spans` and `tails`, version 5 `began`, and
-/// version 6 `reported` with the request `REPORT`.
+/// version 6 `disk`, and `reported` with the request `REPORT`.
 pub(super) const OPTIONS_VERSION: u32 = 6;
 
 /// When a request began, as two durations that the client has measured on one clock.
@@ -66,6 +66,8 @@ pub(super) struct PromptOptions {
     pub(super) spans: Vec<usize>,
     /// `LOCATE`: the positions inside blocks at which a turn could resume.
     pub(super) tails: Option<Tails>,
+    /// `LOCATE`: the response says how long the hit would take on this node's disks.
+    pub(super) disk: bool,
 }
 
 impl PromptOptions {

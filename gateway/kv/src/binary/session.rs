@@ -331,6 +331,7 @@ impl Session {
             prompts: (self.version > VERSION).then_some(true),
             prompts_version: (self.version > VERSION).then_some(super::prompt::OPTIONS_VERSION),
             parts_max: (self.version > VERSION).then_some(PARTS_MAX),
+            disk: state.cluster.cache().disk().map(|_| true),
             free,
             ..NodesResponse::of(state, self.version)
         }))

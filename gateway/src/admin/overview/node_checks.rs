@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use ultrakv_actors::{DiskStatus, GpuReport};
+use ultrakv_actors::{DiskReport, DiskStatus, GpuReport};
 use ultrakv_base::errors;
 use ultrakv_config::Warning;
 use ultrakv_gateway_core::outbound::Circuit;
@@ -309,6 +309,26 @@ fn failed_folders(stats: &StatsSnapshot) -> Vec<String> {
     failed
 }
 
+/// The write budget's use, once it has declined blocks or is half spent. It is a problem if it costs a tenth of the disks' hits.
+fn write_budget(disk: &DiskReport) -> Option<Finding> {
+    if disk.declined == 0 && disk.write_budget_left_bytes >= disk.write_budget_bytes / 2 {
+        return None;
+    }
+    let detail = format!(
+        "{} of the disks' {} a day are left; {} blocks were not written, and {} of them were computed again, beside {} disk hits",
+        ByteSize(disk.write_budget_left_bytes),
+        ByteSize(disk.write_budget_bytes),
+        disk.declined,
+        disk.declined_returns,
+        disk.hits,
+    );
+    let advice = "raise persistence.write_bytes_per_day if the disks are rated for more, or add disks or memory";
+    Some(Finding {
+        is_problem: disk.declined_returns >= REFUSALS_MIN.max(disk.hits / 10),
+        ..Finding::problem("disk", "disk_write_budget", detail, advice)
+    })
+}
+
 fn disk(found: &mut Vec<Finding>, state: &AppState, stats: &StatsSnapshot) {
     let advice = "check the free space, the permissions and the device of persistence.path";
     let check = stats
@@ -352,6 +372,7 @@ fn disk(found: &mut Vec<Finding>, state: &AppState, stats: &StatsSnapshot) {
         let advice = "use a faster device for persistence.path, or raise cache.bytes_max";
         found.push(Finding::problem("disk", "disk_too_slow", detail, advice));
     }
+    found.extend(stats.disk.as_ref().and_then(write_budget));
     let settings = &state.settings;
     for (key, folder) in [
         ("node.data", settings.node.data.clone()),

@@ -87,7 +87,9 @@ fn counters(state: &AppState, stats: &StatsSnapshot, writes: &[WriteCounts]) -> 
     let traffic = state.cluster.blocks().traffic().totals();
     let sum = |field: fn(&WriteCounts) -> u64| writes.iter().map(field).sum::<u64>();
     let disk = stats.disk.as_ref();
-    let evicted = disk.map_or(cache.evicted, |disk| disk.evicted + disk.dropped);
+    let evicted = disk.map_or(cache.evicted, |disk| {
+        disk.evicted + disk.declined + disk.dropped
+    });
     Counters {
         request_hits: process.cached_requests + process.prefix_hits,
         request_misses: process.misses,
