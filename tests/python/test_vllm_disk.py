@@ -152,7 +152,12 @@ def test_stalled_loads_from_disk_neither_delay_nor_pause_those_from_memory(node,
         loads = engine.workers[0]._worker._loads
         wait_until(lambda: all(it.job.began for it in loads.values()), "the loads to begin")
         waiting = new_request(hot)
-        assert wait_until(lambda: ask(engine, waiting, unsettled), "the hit in memory") == 8
+
+        def ask_in_next_step():
+            engine.step(call=unsettled)
+            return ask(engine, waiting, unsettled)
+
+        assert wait_until(ask_in_next_step, "the hit in memory") == 8
         assert Awaited.LOAD not in engine.scheduler._scheduler.state(waiting).waiting.since
         with monkeypatch.context() as late:
             deadline = max(it.job.deadline for it in loads.values())
