@@ -6,6 +6,7 @@
 //!                                      its parent restarts it, or, at the root, the node stops
 //! ```
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ractor::{Actor, ActorCell, ActorId, ActorProcessingErr, ActorRef, SupervisionEvent};
@@ -260,15 +261,14 @@ impl Actor for Supervisor {
     ) -> Result<(), ActorProcessingErr> {
         // Stop in reverse start order, so that listeners stop before their dependencies. There is no timeout here: the caller that
         // stops the node has one, and kills the rest when it expires.
-        let specs = state.args.children.clone();
-        for spec in specs.iter().rev() {
-            let alive = state.alive.iter().find(|(_, name)| *name == spec.name);
-            let Some((id, _)) = alive else { continue };
-            let child = myself
-                .get_children()
-                .into_iter()
-                .find(|cell| cell.get_id() == *id);
-            if let Some(child) = child {
+        let cells = myself.get_children().into_iter();
+        let cells = BTreeMap::from_iter(cells.map(|cell| (cell.get_id(), cell)));
+        let alive = BTreeMap::from_iter(state.alive.iter().map(|(id, name)| (name, id)));
+        for spec in state.args.children.iter().rev() {
+            let Some(id) = alive.get(&spec.name) else {
+                continue;
+            };
+            if let Some(child) = cells.get(id) {
                 let stopped = child
                     .stop_and_wait(Some("node stopping".to_owned()), None)
                     .await;

@@ -139,12 +139,18 @@ impl Tree {
 
     /// Records that an actor and all its descendants were stopped on purpose.
     pub(crate) fn stopped(&self, path: &str) {
-        let below = format!("{path}/");
-        for (at, record) in self.records.lock().iter_mut() {
-            if at == path || at.starts_with(&below) {
-                record.info.status = ActorState::Stopped;
-            }
+        let mut records = self.records.lock();
+        if let Some(record) = records.get_mut(path) {
+            record.info.status = ActorState::Stopped;
         }
+        let below = format!("{path}/");
+        let descendants = records
+            .range_mut(below.clone()..)
+            .take_while(|(at, _)| at.starts_with(&below));
+        for (_, record) in descendants {
+            record.info.status = ActorState::Stopped;
+        }
+        drop(records);
         self.changed();
     }
 }
