@@ -150,7 +150,8 @@ def test_no_service_takes_the_space_that_anothers_open_orders_need(binary):
         orders = [services.send(f"{BUL}/query", {"query": "word " * 3900}) for _ in range(40)]
         added = [services.send(f"{DETECTOR}/corpus/documents/{number}", {"content": "word " * 2000}, "PUT") for number in range(30)]
         assert [it.status for it in (orders[-1], added[0], added[-1])] == [507, 200, 507]
-        assert b"work_store_full" in node.get("/v1/overview", "admin")[1]
+        # A node leaves out a check that its shards do not answer in time.
+        testbed.wait_until(lambda: b"work_store_full" in node.get("/v1/overview", "admin")[1], "the finding")
         assert services.json(f"{BUL}/tasks/{orders[0].json()['task_id']}", method="DELETE")["status"] == "cancelled"
 
 
