@@ -26,7 +26,7 @@ use ultrakv_cluster_raft::{
     self, Consensus, ConsensusPlan, RaftTiming, SnapshotRules, Storage, VoterRules,
 };
 use ultrakv_cluster_transport::mesh::{Mesh, MeshPlan};
-use ultrakv_cluster_transport::peer::{Callers, Responder};
+use ultrakv_cluster_transport::peer::{Caller as _, Callers, Responder};
 use ultrakv_cluster_transport::tls::{ClusterName, Credentials, Identity};
 use ultrakv_cluster_transport::{
     BulkLimits, BulkPlan, BulkSecurity, BulkTransport, QuicLimits, QuicPlan, QuicTransport,
@@ -417,6 +417,7 @@ fn start_network(
     let blocks = BulkPlan {
         security: bulk_security(member, identity),
         boot: node.boot_id(),
+        incarnations: quic.incarnations(),
         bind: member.bulk_bind,
         limits: BulkLimits::default(),
         clock: node.clock().clone(),

@@ -25,8 +25,8 @@ use ultrakv_cluster::NodeId;
 use ultrakv_cluster::peer::{Callers, MessageStream, PeerMessage, Refused, Responder};
 use ultrakv_cluster::transport::tls::{Authority, ClusterName, Credentials, Identity, Subject};
 use ultrakv_cluster::transport::{
-    AddressBook, BulkLimits, BulkPlan, BulkSecurity, BulkTransport, QuicLimits, QuicPlan,
-    QuicTransport,
+    AddressBook, BulkLimits, BulkPlan, BulkSecurity, BulkTransport, Incarnations, QuicLimits,
+    QuicPlan, QuicTransport,
 };
 use ultrakv_cluster::wire::Kind;
 
@@ -318,6 +318,7 @@ async fn bulk_of(mebibytes: usize, secure: bool) -> Result<(), Failed> {
         let plan = BulkPlan {
             security,
             boot: boot()?,
+            incarnations: Incarnations::default(),
             bind: loopback(),
             limits: BulkLimits::default(),
             clock: clock.clone(),

@@ -315,6 +315,9 @@ impl Consensus {
         known: Option<ClusterId>,
         deadline: Deadline,
     ) -> Result<Joined, ControlError> {
+        // The member that passed the join on may not know the original.
+        let incarnations = self.callers().incarnations();
+        let is_duplicate = incarnations.admit(about.node, about.boot).await.is_err();
         self.read_point_here(deadline).await?;
         let view = self.view();
         let cluster = view.cluster().ok_or(ControlError::Unavailable)?;
@@ -338,6 +341,7 @@ impl Consensus {
         }
         let command = match former {
             // Two processes with one certificate would replace each other's incarnations forever.
+            _ if is_duplicate => return Ok(refused(Refusal::MemberThere)),
             Some((_, record)) if record.disk != about.disk && record.state.is_alive() => {
                 return Ok(refused(Refusal::MemberThere));
             }

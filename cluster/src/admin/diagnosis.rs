@@ -1,6 +1,8 @@
-//! What `doctor` learns from the members' published stores and from the log of deletions.
+//! What `doctor` learns from the members' published stores, from the log of deletions and from the transport.
 
 use std::collections::{BTreeMap, BTreeSet};
+
+use ultrakv_cluster_transport::Duplicate;
 
 use super::Admin;
 
@@ -20,6 +22,17 @@ impl Admin {
         }
         settings.retain(|_, values| values.len() > 1);
         settings
+    }
+
+    /// The processes that this node refuses because a running member has their certificate, each with the member's name.
+    #[must_use]
+    pub fn duplicates(&self) -> Vec<(String, Duplicate)> {
+        let view = self.local.consensus.view();
+        let peers = self.local.transports.iter().flat_map(|it| it.quic.peers());
+        let named = peers.filter_map(|peer| {
+            Some((view.members().get(peer.node)?.name.clone(), peer.duplicate?))
+        });
+        named.collect()
     }
 
     /// This node's services that do not fit in the cluster's table.

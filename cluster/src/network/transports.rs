@@ -4,7 +4,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use ultrakv_actors::Deadline;
 use ultrakv_cluster_transport::peer::{Caller, Gathered, MessageStream, PeerError, PeerMessage};
-use ultrakv_cluster_transport::{BulkTransport, QuicTransport, trace};
+use ultrakv_cluster_transport::{BulkTransport, Incarnations, QuicTransport, trace};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
@@ -66,6 +66,10 @@ impl Caller for Transports {
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<Box<dyn MessageStream>, PeerError>> {
         self.of(first.kind).open(peer, first, deadline)
+    }
+
+    fn incarnations(&self) -> Incarnations {
+        self.quic.incarnations()
     }
 }
 

@@ -101,4 +101,16 @@ pub struct PeerState {
     pub failures: u32,
     /// Why the last connection ended or failed to open.
     pub last_error: Option<String>,
+    /// A second process with the peer's certificate that was refused in the last seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub duplicate: Option<Duplicate>,
+}
+
+/// A process that has a running peer's certificate, such as one on a cloned machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+pub struct Duplicate {
+    /// Where the duplicate has dialled from.
+    pub address: SocketAddr,
+    /// Where the peer answers.
+    pub original: SocketAddr,
 }

@@ -36,6 +36,7 @@ use ultrakv_wire::NodeId;
 use self::pool::Pool;
 use super::address_book::{AddressBook, TransportError};
 use super::hello::Hello;
+use super::quic::Incarnations;
 use super::telemetry::TransportMetrics;
 use super::tls::Identity;
 use crate::peer::{Caller, Gathered, MessageStream, PeerError, PeerMessage, Responder};
@@ -126,6 +127,8 @@ pub struct BulkPlan {
     pub security: BulkSecurity,
     /// This node's incarnation.
     pub boot: BootId,
+    /// Which incarnations of peers may connect.
+    pub incarnations: Incarnations,
     /// Where to listen; port 0 takes a free one.
     pub bind: SocketAddr,
     /// The bulk transport's limits and timeouts.
@@ -194,6 +197,7 @@ impl EntryLink<'_> {
 struct Shared {
     security: BulkSecurity,
     hello: Hello,
+    incarnations: Incarnations,
     limits: BulkLimits,
     clock: Clock,
     responder: Arc<dyn Responder>,
@@ -249,6 +253,7 @@ impl BulkTransport {
         let BulkPlan {
             security,
             boot,
+            incarnations,
             bind,
             limits,
             clock,
@@ -266,6 +271,7 @@ impl BulkTransport {
                 connections_max: Some(limits.inbound_per_peer_max / 2),
                 ..Hello::new(boot)
             },
+            incarnations,
             security,
             clock,
             responder,

@@ -24,8 +24,8 @@ mod golden;
 mod tests;
 
 pub use address_book::{
-    AddressBook, ConnectionChange, ConnectionEvent, Direction, PeerState, TransportError,
+    AddressBook, ConnectionChange, ConnectionEvent, Direction, Duplicate, PeerState, TransportError,
 };
 pub use bulk::rdma::{RdmaDevice, RdmaLink, RdmaOptions, RdmaReport};
 pub use bulk::{BulkLimits, BulkPeer, BulkPlan, BulkSecurity, BulkTransport, EntryLink};
-pub use quic::{QuicLimits, QuicPlan, QuicTransport};
+pub use quic::{Incarnations, QuicLimits, QuicPlan, QuicTransport};

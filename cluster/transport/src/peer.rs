@@ -17,6 +17,8 @@ use ultrakv_base::to_usize;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, WireError};
 
+use crate::Incarnations;
+
 /// One message without its envelope: its kind, its header as MessagePack with named fields, and raw bytes.
 #[derive(Clone, Debug)]
 pub struct PeerMessage {
@@ -243,6 +245,11 @@ pub trait Caller: Send + Sync + 'static {
         first: PeerMessage,
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<Box<dyn MessageStream>, PeerError>>;
+
+    /// Which incarnations of peers this node admits.
+    fn incarnations(&self) -> Incarnations {
+        Incarnations::default()
+    }
 }
 
 /// The server side of RPCs. The transport has authenticated `peer` by its certificate.

@@ -16,6 +16,7 @@ mod call;
 mod code;
 pub(crate) mod endpoint;
 mod handler;
+mod incarnation;
 mod link;
 mod post;
 mod serve;
@@ -37,6 +38,7 @@ use ultrakv_actors::clock::Clock;
 use ultrakv_actors::{BootId, Deadline};
 use ultrakv_wire::NodeId;
 
+pub use self::incarnation::Incarnations;
 use self::link::Peer;
 use super::address_book::{AddressBook, ConnectionEvent, PeerState, TransportError};
 use super::hello::Hello;
@@ -158,6 +160,8 @@ struct Shared {
     meters: TransportMetrics,
     requests: AtomicU64,
     stopping: AtomicBool,
+    /// Whether a peer has refused this node as a duplicate, which is logged once.
+    was_refused: AtomicBool,
     /// Budget for long incoming requests, in kibibytes.
     request_budget: Arc<Semaphore>,
     introductions: Semaphore,
@@ -240,6 +244,7 @@ impl QuicTransport {
             meters: TransportMetrics::new("quic"),
             requests: AtomicU64::new(1),
             stopping: AtomicBool::new(false),
+            was_refused: AtomicBool::new(false),
             request_budget: Arc::new(Semaphore::new(kibibytes.min(Semaphore::MAX_PERMITS))),
             introductions: Semaphore::new(INTRODUCTIONS_MAX),
             inbound: serve::Inbound::new(&limits),
@@ -392,5 +397,9 @@ impl Caller for QuicTransport {
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<Box<dyn MessageStream>, PeerError>> {
         call::open(&self.shared, peer, first, deadline).boxed()
+    }
+
+    fn incarnations(&self) -> Incarnations {
+        Incarnations(Arc::downgrade(&self.shared))
     }
 }

@@ -8,6 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
+use ultrakv_actors::BootId;
 use ultrakv_base::to_u64;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Encoded, Kind, WireError};
@@ -146,6 +147,7 @@ async fn admit(
     let GreetedPeer {
         mut channel,
         node,
+        boot,
         request,
     } = match greeted {
         Ok(Ok(greeted)) => greeted,
@@ -156,16 +158,26 @@ async fn admit(
         }
         Err(_) => return shared.meters.handshake_failed("lane_handshake_slow"),
     };
+    if let Err(rejection) = shared.incarnations.admit(node, boot).await {
+        shared.meters.handshake_failed("lane_identity");
+        return reject(&shared, channel, request, &rejection).await;
+    }
     let connection_permit = Arc::clone(&shared.inbound.connections).try_acquire_owned();
     drop(handshake_permit);
-    let hint = "wait until other connections have ended";
+    let full = |reason| {
+        shared.meters.handshake_failed("lane_connections_full");
+        refused(
+            "lane_connections_full",
+            reason,
+            "wait until other connections have ended",
+        )
+    };
     let Ok(_connection_permit) = connection_permit else {
-        let rejection = refused("lane_connections_full", "too many connections", hint);
+        let rejection = full("too many connections");
         return reject(&shared, channel, request, &rejection).await;
     };
     if !shared.inbound.enter(node) {
-        let reason = "this peer has as many connections as it may";
-        let rejection = refused("lane_connections_full", reason, hint);
+        let rejection = full("this peer has as many connections as it may");
         return reject(&shared, channel, request, &rejection).await;
     }
     let hello = shared.hello.to_message(Kind::Answer);
@@ -194,7 +206,6 @@ async fn serve_until_closed(
 
 /// Sends a refusal and ends the connection.
 async fn reject(shared: &Shared, mut channel: Channel, request: u64, rejection: &Refused) {
-    shared.meters.handshake_failed("lane_connections_full");
     if let Ok(frame) = encode(shared.me(), request, &refusal(rejection)) {
         let sent = timeout(shared.limits.handshake_within, async {
             drop(channel.write(frame).await);
@@ -209,6 +220,7 @@ async fn reject(shared: &Shared, mut channel: Channel, request: u64, rejection: 
 struct GreetedPeer {
     channel: Channel,
     node: NodeId,
+    boot: BootId,
     request: u64,
 }
 
@@ -240,22 +252,25 @@ async fn handshake(
     } else {
         None
     };
-    let error = match wrong {
-        Some(reason) => Some(WireError::Header {
+    let hello = match wrong {
+        Some(reason) => Err(WireError::Header {
             kind: hello.kind,
             reason: reason.to_owned(),
         }),
-        None => hello.header::<Hello>().err(),
+        None => hello.header::<Hello>(),
     };
-    if let Some(error) = error {
-        refuse_and_close(shared, channel, &error).await;
-        return Err(("lane_hello", error.to_string()));
+    match hello {
+        Ok(hello) => Ok(GreetedPeer {
+            channel,
+            node,
+            boot: hello.boot,
+            request: envelope.request,
+        }),
+        Err(error) => {
+            refuse_and_close(shared, channel, &error).await;
+            Err(("lane_hello", error.to_string()))
+        }
     }
-    Ok(GreetedPeer {
-        channel,
-        node,
-        request: envelope.request,
-    })
 }
 
 /// Sends a peer the error in its frame and ends the connection, because later bytes cannot be trusted.

@@ -16,7 +16,7 @@ use super::serve::InboundConnection;
 use super::stream::{
     FrameReadError, FrameReader, Outgoing, QuicMessageStream, STREAM_BIT, encode, open_frame, write,
 };
-use super::{CLOSE_GRACE, code};
+use super::{CLOSE_GRACE, code, incarnation};
 use crate::hello::{Hello, refusal, refused, refused_frame};
 use crate::peer::{PeerMessage, Refused};
 use crate::respond;
@@ -94,7 +94,7 @@ async fn respond(served: &InboundConnection, message: PeerMessage) -> Result<Pee
         return Err(stopping());
     }
     if message.kind == Kind::Hello {
-        return hello(served, &message);
+        return hello(served, &message).await;
     }
     let node = served.peer.node;
     let within = shared.limits.answer_within;
@@ -102,10 +102,17 @@ async fn respond(served: &InboundConnection, message: PeerMessage) -> Result<Pee
     Ok(response.await?.into_message())
 }
 
-fn hello(served: &InboundConnection, message: &PeerMessage) -> Result<PeerMessage, Refused> {
+async fn hello(served: &InboundConnection, message: &PeerMessage) -> Result<PeerMessage, Refused> {
     let theirs = message.header::<Hello>();
     let theirs = theirs.map_err(|error| refused_frame(&error))?;
-    served.peer.close_if_restarted(&theirs);
+    let node = served.peer.node;
+    let from = served.connection.remote_address();
+    incarnation::admit(&served.shared, node, theirs.boot, Some(from)).await?;
+    served.peer.dialled_from(from);
+    served
+        .shared
+        .inbound
+        .set_boot(node, &served.connection, theirs.boot);
     let ours = served.shared.hello.to_message(Kind::Answer);
     ours.map_err(|error| refused_frame(&error))
 }

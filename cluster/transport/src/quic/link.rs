@@ -17,6 +17,7 @@ use ultrakv_base::to_micros;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
+use super::incarnation::{MEMBER_THERE, Refusal};
 use super::post::{self, Post};
 use super::stream::{FrameReader, Outgoing, encode, open_frame, refused_by, write, write_reason};
 use super::{QuicLimits, Shared, code};
@@ -40,6 +41,7 @@ pub(super) struct Peer {
     pub(super) calls: Arc<Capacity>,
     pub(super) posts: Arc<Capacity>,
     pub(super) inbound: AtomicUsize,
+    pub(super) refusal: Mutex<Option<Refusal>>,
     last_received: AtomicU64,
     slot: Mutex<Slot>,
 }
@@ -80,6 +82,7 @@ impl Peer {
             calls: Capacity::new(limits.calls_per_peer_max, limits.call_bytes_per_peer_max),
             posts: Capacity::new(limits.posts_per_peer_max, limits.post_bytes_per_peer_max),
             inbound: AtomicUsize::new(0),
+            refusal: Mutex::default(),
             last_received: AtomicU64::new(0),
             slot: Mutex::new(Slot {
                 link: Link::Idle,
@@ -125,6 +128,10 @@ impl Peer {
             calls: self.calls.count(),
             failures: slot.backoff.failures(),
             last_error: slot.backoff.reason().cloned(),
+            duplicate: self
+                .refusal
+                .lock()
+                .and_then(|refusal| refusal.if_recent(now)),
         }
     }
 
@@ -155,13 +162,11 @@ impl Peer {
         }
     }
 
-    /// Closes the connection if it leads to an earlier incarnation of the peer, instead of waiting for its idle timeout.
-    pub(super) fn close_if_restarted(&self, hello: &Hello) {
-        if let Link::Up(up) = &self.slot.lock().link
-            && up.hello.boot != hello.boot
-        {
-            up.connection
-                .close(code::SUPERSEDED, b"the peer started again");
+    /// The connection to the peer, if it leads to another incarnation than this.
+    pub(super) fn connection_to_other(&self, boot: BootId) -> Option<Connection> {
+        match &self.slot.lock().link {
+            Link::Up(up) if up.hello.boot != boot => Some(up.connection.clone()),
+            _ => None,
         }
     }
 
@@ -354,7 +359,7 @@ pub(super) async fn connected(
 }
 
 /// A socket that takes both kinds of address reports those of IPv4 in the form of IPv6.
-fn canonical(mut address: SocketAddr) -> SocketAddr {
+pub(super) fn canonical(mut address: SocketAddr) -> SocketAddr {
     address.set_ip(address.ip().to_canonical());
     address
 }
@@ -397,7 +402,7 @@ async fn dial(
 }
 
 /// Connects to an address and exchanges hellos, so that a peer refuses this node before any request is sent.
-async fn handshake(
+pub(super) async fn handshake(
     shared: &Arc<Shared>,
     address: SocketAddr,
     expected: Option<NodeId>,
@@ -464,7 +469,13 @@ async fn greet(
     let opened = open_frame(shared, connection, node, frame);
     let (_, response) = opened.map_err(|error| error.to_string())?;
     if response.kind == Kind::Refusal {
-        return Err(refused_by(node, &response).to_string());
+        let error = refused_by(node, &response);
+        if matches!(&error, PeerError::Refused { refused, .. } if refused.code == MEMBER_THERE)
+            && !shared.was_refused.swap(true, Ordering::Relaxed)
+        {
+            tracing::error!(code = MEMBER_THERE, %error, "this node is a duplicate of a running member");
+        }
+        return Err(error.to_string());
     }
     response
         .header::<Hello>()

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use quinn::{Connection, Incoming};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
+use ultrakv_actors::BootId;
 use ultrakv_base::to_usize;
 use ultrakv_wire::NodeId;
 
@@ -21,8 +22,14 @@ pub(super) struct Inbound {
     pub(super) connections: Arc<Semaphore>,
     handshakes: Arc<HandshakeLimit>,
     per_peer_max: usize,
-    held: Mutex<BTreeMap<NodeId, Vec<Connection>>>,
+    held: Mutex<BTreeMap<NodeId, Vec<Held>>>,
     in_flight: Arc<InFlight>,
+}
+
+struct Held {
+    connection: Connection,
+    /// The incarnation that dialled it, once that is admitted.
+    boot: Option<BootId>,
 }
 
 /// Counts the requests that are being handled.
@@ -79,26 +86,49 @@ impl Inbound {
 
     /// Closes a peer's incoming connections.
     pub(super) fn close(&self, node: NodeId, reason: &str) {
-        for connection in self.held.lock().get(&node).into_iter().flatten() {
-            connection.close(code::FORGOTTEN, reason.as_bytes());
+        for held in self.held.lock().get(&node).into_iter().flatten() {
+            held.connection.close(code::FORGOTTEN, reason.as_bytes());
         }
     }
 
-    /// Registers a connection. At the limit it closes the peer's oldest, since a peer that dials again has given that up.
+    pub(super) fn set_boot(&self, node: NodeId, connection: &Connection, boot: BootId) {
+        for held in self.held.lock().get_mut(&node).into_iter().flatten() {
+            if held.connection.stable_id() == connection.stable_id() {
+                held.boot = Some(boot);
+            }
+        }
+    }
+
+    /// The connections that other incarnations of a peer have dialled.
+    pub(super) fn of_others(&self, node: NodeId, boot: BootId) -> Vec<Connection> {
+        let held = self.held.lock();
+        let of_peer = held.get(&node).into_iter().flatten();
+        let others = of_peer.filter(|held| held.boot.is_some_and(|it| it != boot));
+        others.map(|held| held.connection.clone()).collect()
+    }
+
+    /// Registers a connection. At the limit it closes the peer's oldest, since a peer that dials again has given that up. One that
+    /// is not admitted goes first, so that a duplicate cannot displace the original.
     fn enter(&self, node: NodeId, connection: &Connection) {
         let mut held = self.held.lock();
         let of_peer = held.entry(node).or_default();
         if of_peer.len() >= self.per_peer_max {
-            let oldest = of_peer.remove(0);
-            oldest.close(code::SUPERSEDED, b"there are newer connections");
+            let unadmitted = of_peer.iter().position(|held| held.boot.is_none());
+            let oldest = of_peer.remove(unadmitted.unwrap_or(0));
+            oldest
+                .connection
+                .close(code::SUPERSEDED, b"there are newer connections");
         }
-        of_peer.push(connection.clone());
+        of_peer.push(Held {
+            connection: connection.clone(),
+            boot: None,
+        });
     }
 
     fn leave(&self, node: NodeId, connection: &Connection) {
         let mut held = self.held.lock();
         if let Some(of_peer) = held.get_mut(&node) {
-            of_peer.retain(|one| one.stable_id() != connection.stable_id());
+            of_peer.retain(|one| one.connection.stable_id() != connection.stable_id());
             if of_peer.is_empty() {
                 held.remove(&node);
             }
@@ -170,7 +200,6 @@ async fn admit(shared: Arc<Shared>, incoming: Incoming, handshake: HandshakePerm
 async fn serve(shared: Arc<Shared>, connection: Connection, node: NodeId) {
     let peer = shared.peer(node);
     peer.last_received(shared.clock.now());
-    peer.dialled_from(connection.remote_address());
     peer.inbound.fetch_add(1, Ordering::Relaxed);
     shared.inbound.enter(node, &connection);
     shared.meters.connections_in.increment(1.0);

@@ -23,7 +23,7 @@ use super::fixture::{
 use super::untrusted::trusting_any_server;
 use crate::hello::Hello;
 use crate::peer::{Caller as _, PeerError, PeerMessage, Refused};
-use crate::{BulkLimits, BulkPlan, BulkSecurity, BulkTransport};
+use crate::{BulkLimits, BulkPlan, BulkSecurity, BulkTransport, Incarnations};
 
 pub(super) struct Node {
     pub(super) id: NodeId,
@@ -41,6 +41,7 @@ impl Node {
         let plan = BulkPlan {
             security,
             boot: BootId::draw(&Entropy::machine()).unwrap(),
+            incarnations: Incarnations::default(),
             bind: bind.parse().unwrap(),
             limits,
             clock: clock.clone(),

@@ -259,6 +259,37 @@ async fn posts_are_dropped_without_capacity_or_connection_and_wait_for_a_dial() 
 }
 
 #[tokio::test]
+async fn a_duplicate_is_refused_until_the_original_has_stopped() {
+    let ca = Ca::new("blue");
+    let limits = QuicLimits::default();
+    let [one, original, duplicate] = [1, 2, 2].map(|node| Node::start(&ca, node, limits));
+    one.add_peer(&original);
+    original.add_peer(&one);
+    duplicate.add_peer(&one);
+    original.is_served_by(&one).await;
+    let error = duplicate
+        .call(one.id, Instruction::Echo, "")
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("member_there"), "{error}");
+    let seen = one.transport.peers()[0].duplicate.unwrap();
+    assert_eq!(
+        (seen.address, seen.original),
+        (duplicate.address(), original.address())
+    );
+    original.is_served_by(&one).await;
+    one.is_served_by(&original).await;
+
+    original.transport.close(original.deadline()).await;
+    let moved = async {
+        while duplicate.call(one.id, Instruction::Echo, "").await.is_err() {
+            tokio::time::sleep(limits.backoff_min).await;
+        }
+    };
+    timeout(WAIT, moved).await.unwrap();
+}
+
+#[tokio::test]
 async fn restarted_peer_is_reconnected() {
     let ca = Ca::new("blue");
     let limits = QuicLimits::default();
@@ -325,10 +356,16 @@ async fn dial_from_a_new_incarnation_closes_the_connection_to_the_old_one() {
         idle: Duration::from_secs(600),
         ..QuicLimits::default()
     };
-    let (one, two) = (Node::start(&ca, 1, limits), Node::start(&ca, 2, limits));
+    let one = Node::start(&ca, 1, limits);
+    let machine = tokio::runtime::Runtime::new().unwrap();
+    let two = {
+        let _entered = machine.enter();
+        Node::start(&ca, 2, limits)
+    };
     one.add_peer(&two);
     one.is_served_by(&two).await;
-    // The previous incarnation does not close its connection.
+    // The previous incarnation falls silent, and does not close its connection.
+    tokio::task::spawn_blocking(|| drop(machine)).await.unwrap();
     let mut events = one.transport.events();
     let new = Node::start(&ca, 2, limits);
     new.add_peer(&one);

@@ -69,6 +69,7 @@ pub(super) async fn findings(
             limit.advice,
         ));
     }
+    duplicates(&mut found, state);
     rdma(&mut found, state);
     fallbacks(&mut found, state);
     disk(&mut found, state, stats);
@@ -327,6 +328,17 @@ fn write_budget(disk: &DiskReport) -> Option<Finding> {
         is_problem: disk.declined_returns >= REFUSALS_MIN.max(disk.hits / 10),
         ..Finding::problem("disk", "disk_write_budget", detail, advice)
     })
+}
+
+fn duplicates(found: &mut Vec<Finding>, state: &AppState) {
+    for (member, duplicate) in state.cluster.admin().duplicates() {
+        let detail = format!(
+            "a process at {} is refused, because it has the certificate of {member}, which answers at {}",
+            duplicate.address, duplicate.original
+        );
+        let advice = "stop it, or it takes the member's place when that stops; a new member needs its own certificate and an empty data folder";
+        found.push(Finding::problem("quorum", "member_there", detail, advice));
+    }
 }
 
 fn disk(found: &mut Vec<Finding>, state: &AppState, stats: &StatsSnapshot) {
