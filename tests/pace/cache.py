@@ -19,10 +19,11 @@ class Cache:
     """Each node stands for `gib` GiB. One byte stands for `scale`, which should divide the size of a head.
 
     `settings` go into the section `cache`, and `sections` are further ones. `environment` has more variables for the nodes.
-    Engines without UltraKV's connector need no nodes. Each member of a cluster gets a folder in `memory_folder`.
+    Engines without UltraKV's connector need no nodes. Each member of a cluster gets a folder in `memory_folder`, and in
+    `disk_folder`.
     """
 
-    def __init__(self, nodes=1, gib=64, scale=128, sections=None, environment=None, memory_folder=None, **settings):
+    def __init__(self, nodes=1, gib=64, scale=128, sections=None, environment=None, memory_folder=None, disk_folder=None, **settings):
         self.scale = scale
         self.small_bytes = SMALL_PIECE_BYTES // scale
         # Pages that the model has not written would shrink to nothing.
@@ -42,6 +43,9 @@ class Cache:
                     if memory_folder:
                         for number, own in overrides.items():
                             overrides[number] = own | {"cache": own["cache"] | {"memory_path": f"{memory_folder}/{number}"}}
+                    if disk_folder:
+                        for number, own in overrides.items():
+                            overrides[number] = own | {"persistence": sections["persistence"] | {"path": f"{disk_folder}/{number}"}}
                     cluster = testbed.start_cluster(binary, nodes, sections, overrides=overrides)
                     self._cluster = stack.enter_context(cluster)
                     self.nodes = cluster.nodes

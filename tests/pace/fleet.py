@@ -17,7 +17,7 @@ from harness import simulated_engines
 from ultrakv.vllm import _queue, _staging
 from vllm.distributed.kv_events import AllBlocksCleared, BlockStored, KVEventBatch
 
-from . import config, traffic
+from . import config, file_tier, traffic
 from .core import Core
 from .models import STEP_SECONDS
 from .process import Child
@@ -64,6 +64,7 @@ def _serve(pipe, setup, vllm_config):
         if not core.step():
             # Other requests are decoding, so whatever waits for a lookup or a load waits for their step.
             core.advance_to(origin + now + STEP_SECONDS)
+        file_tier.finish_transfers()
         if is_stopping:
             core.begin_stop()
         pipe.send(Step(core.now() - origin, core.has_work(), answers, batches))

@@ -1,5 +1,6 @@
 """The fleets that `pace-fleet` compares, and the set-ups of the peer. Importing it does not import vLLM."""
 
+import math
 from typing import NamedTuple
 
 from .engine import OFFLOAD, SIMPLE_OFFLOAD
@@ -23,6 +24,13 @@ ROUTERS = {
 PEERS = [f"{offload}:{router}" for offload in (*OFFLOADS, *MOONCAKES) for router in ROUTERS]
 # Engines without a connector, whose own caches lose nothing.
 ENDLESS = "endless"
+# `OffloadingConnector` with its file tier.
+FILES = "files"
+FILE_PEERS = [f"{FILES}:{router}" for router in ROUTERS]
+# A server with eight GPUs has four disks of 7.68 TB.
+DISK_BYTES_PER_GPU = 4 * 7.68e12 / 8
+# The default size of a disk tier, as a multiple of the memory.
+DISK_TIER_MULTIPLE = 10
 
 
 class Row(NamedTuple):
@@ -51,6 +59,8 @@ class Row(NamedTuple):
     # The best set-ups that `pace-fleet --search` has found, and their memory as a multiple of ours.
     peers: tuple[str, ...] = tuple(PEERS)
     peer_memory: int = 1
+    # With disks on both sides: the most that we may write, as a share of the peer's bytes.
+    written_target: float | None = None
 
     def for_peer(self):
         return self._replace(gib=self.gib * self.peer_memory, targets={}, peer_memory=1)
@@ -60,6 +70,15 @@ class Row(NamedTuple):
         engines = max(1, round(self.engines * share))
         share = engines / self.engines
         return self._replace(gib=round(self.gib * share), engines=engines, sessions=round(self.sessions * share))
+
+    @property
+    def tier_bytes(self):
+        """The true bytes that the disks of each side may hold."""
+        return DISK_TIER_MULTIPLE * self.gib << 30
+
+    def write_budget(self, seconds):
+        """The true bytes that our disks may write in this time by default."""
+        return round(self.engines * (self.gpus or self.ranks) * DISK_BYTES_PER_GPU * seconds / 86_400)
 
     def gpu_tokens(self, access):
         if self.gpu_gb is None:
@@ -79,6 +98,8 @@ def _hybrid(model, tokens_target, ranks=1, **fields):
 
 _KIMI_K3_PEERS = ("selective:kv_aware", "selective:cache_aware_32")
 _KIMI_K3 = _hybrid(KIMI_K3, 0.5, ranks=8, match_tokens=128, scale=576, sessions=436, peers=_KIMI_K3_PEERS)
+_BEST_FILE_PEERS = (f"{FILES}:cache_aware_32",)
+_LLAMA = Row(1024, {"sessions": (1, 1)}, engines=4, sessions=178)
 _GEMMA_3 = _hybrid(GEMMA_3, 0.7, engines=12, page_tokens=64, gpu_gb=40, scale=128, sessions=386)
 ROWS = {
     "steady": Row(1024, {"agents": (0.4, 0.4), "trace": (0.8, 1)}),
@@ -88,7 +109,9 @@ ROWS = {
     # A quarter of `steady`.
     "pages": Row(256, {"agents": (1, 1)}, engines=2, page_tokens=16, scale=256),
     # Each has as many sessions as need 2 TiB by `sessions.needed_bytes`. Its engines would then be busy a third of the time.
-    "llama": Row(1024, {"sessions": (1, 1)}, engines=4, sessions=178),
+    "llama": _LLAMA,
+    "llama-disks": _LLAMA._replace(peers=_BEST_FILE_PEERS, targets={"sessions": (math.inf, math.inf)}, written_target=math.inf),
+    "kimi-k3-disks": _KIMI_K3._replace(peers=_BEST_FILE_PEERS, targets={"sessions": (1, math.inf)}, written_target=0.5),
     "kimi-k3": _KIMI_K3,
     "kimi-k3-half": _KIMI_K3._replace(gib=512, peer_memory=2, targets={"sessions": (1, 1)}),
     # One engine, because a router that moved sessions would make several endless caches miss.

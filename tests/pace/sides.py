@@ -3,21 +3,24 @@
 import asyncio
 import contextlib
 import json
+import pathlib
 import statistics
+import struct
 import tempfile
 import urllib.request
 from collections import Counter
 from typing import NamedTuple
 
-from harness import routers, testbed
+import xxhash
+from harness import common, persistence, routers, testbed
 from vllm.config import KVEventsConfig
 
-from . import mooncake, traffic
+from . import file_tier, mooncake, traffic
 from .cache import Cache
 from .engine import MOONCAKE, Setup
 from .fleet import HANG_SECONDS, STRIDE, Fleet, Replay, SteppedEngine
 from .node_clock import NodeClock
-from .rows import ENDLESS, MOONCAKES, OFFLOADS, OURS, ROUTERS
+from .rows import ENDLESS, FILES, MOONCAKES, OFFLOADS, OURS, ROUTERS
 
 
 class Result(NamedTuple):
@@ -31,6 +34,8 @@ class Result(NamedTuple):
     first_token_seconds: float
     # The true bytes a second of UltraKV or Mooncake, by `store` and `load`. UltraKV also has those of the `replaced` checkpoints.
     rates: dict[str, float]
+    # The true bytes that the disks got in the whole run.
+    written: int
 
 
 def _setup(cache, row, gpu_tokens, flags, **fields):
@@ -39,10 +44,18 @@ def _setup(cache, row, gpu_tokens, flags, **fields):
     return Setup(cache, gpu_tokens=gpu_tokens, vllm_arguments=flags, **shape, **fields)
 
 
+def _make_used_folder(path):
+    """Makes a disk tier's folder that has been filled once, so that none of its writes is exempt from the budget."""
+    path.mkdir(mode=0o700)
+    header = (common.ROOT / "disk/golden/wear-v1").read_bytes()[:24]
+    body = struct.pack("<3Q", 0, 0, 1 << 60)
+    (path / "wear").write_bytes(header + body + struct.pack("<Q", xxhash.xxh3_64_intdigest(body)))
+
+
 class Shared:
     """UltraKV on its defaults, but for the settings in `cache`. Every node is a gateway too, and the engines reach the nodes by TCP."""
 
-    def __init__(self, stack, fleet, row, nodes, clock, cache):
+    def __init__(self, stack, fleet, row, nodes, clock, cache, seconds):
         self._row = row
         self._gpu_tokens = fleet.gpu_tokens
         self.advance = clock.advance
@@ -53,7 +66,19 @@ class Shared:
         if nodes > 1:
             # The clock leaps.
             sections["cluster"] = {"heartbeat_ms": 1000, "election_ms_min": 8000, "election_ms_max": 10000}
+        if row.written_target:
+            # The whole budget of the run is there from its start, and next to nothing refills.
+            sizes = {"bytes_max": row.tier_bytes, "write_bytes_per_day": row.write_budget(seconds)}
+            folder = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))
+            sections["persistence"] = {"enabled": True, "path": str(folder / "0")}
+            sections["persistence"] |= {key: size // row.scale // nodes for key, size in sizes.items()}
+            cache = cache | {"disk_folder": folder}
+            for number in range(nodes):
+                _make_used_folder(folder / str(number))
         self._cache = stack.enter_context(Cache(nodes, row.gib / nodes, row.scale, sections, clock.environment, device="cpu", **cache))
+        if row.written_target:
+            for node in self._cache.nodes:
+                persistence.loaded(node)
         self.urls = [testbed.url(node) for node in self._cache.nodes]
 
     def setup(self, number):
@@ -69,6 +94,10 @@ class Shared:
             for operation in ("store", "load"):
                 moved[operation] += self._row.scale * testbed.metric(node, f'ultrakv_binary_bytes_total{{operation="{operation}"}}')
             moved["replaced"] += self._row.scale * testbed.metric(node, "ultrakv_replaced_bytes_total")
+            if self._row.written_target:
+                disk = persistence.report(node)
+                assert disk["status"] == "ready", disk
+                moved["written"] += self._row.scale * disk["written_bytes"]
         return moved
 
     async def double(self, fleet):
@@ -144,6 +173,18 @@ class Mooncake(Offloading):
         return Counter({operation: self._row.scale * size for operation, size in self._store.moved_bytes().items()})
 
 
+class Files(Offloading):
+    """Each engine has memory of its own, and all share one folder."""
+
+    def _choose(self, stack, _offload):
+        super()._choose(stack, "lru")
+        self._folder = stack.enter_context(file_tier.Server()).Folder(self._row.tier_bytes // self._row.scale)
+        self._options |= file_tier.install(self._folder, self._cache.control / "files")
+
+    def moved_bytes(self):
+        return Counter(written=self._row.scale * self._folder.written_bytes())
+
+
 class Endless(Offloading):
     """Engines without a connector."""
 
@@ -158,7 +199,7 @@ async def _serve_with(fleet, side, count):
 
 
 async def _replay(name, row, requests, nodes, gigabits, gpu_tokens, cache):
-    """Returns the outcomes, and the bytes that moved after the first third of the requests."""
+    """Returns the outcomes, the bytes that moved after the first third of the requests, and all that moved."""
     servers = row.engines * (2 if row.doubles else 1)
     third = len(requests) // 3
     async with Fleet(servers, gpu_tokens) as fleet:
@@ -166,8 +207,9 @@ async def _replay(name, row, requests, nodes, gigabits, gpu_tokens, cache):
             clock = NodeClock(stack.enter_context(tempfile.TemporaryDirectory()))
             fleet.serving = row.engines
             # A router queries the engines while it starts.
-            peer = {ENDLESS: Endless, **dict.fromkeys(MOONCAKES, Mooncake)}.get(name.partition(":")[0], Offloading)
-            start = [Shared, stack, fleet, row, nodes, clock, cache] if name == OURS else [peer, stack, fleet, row, name]
+            peer = {ENDLESS: Endless, FILES: Files, **dict.fromkeys(MOONCAKES, Mooncake)}.get(name.partition(":")[0], Offloading)
+            seconds = requests[-1].time - requests[0].time
+            start = [Shared, stack, fleet, row, nodes, clock, cache, seconds] if name == OURS else [peer, stack, fleet, row, name]
             side = await asyncio.to_thread(*start)
             engines = []
             for number in range(servers + (row.engines if row.restarts else 0)):
@@ -187,7 +229,8 @@ async def _replay(name, row, requests, nodes, gigabits, gpu_tokens, cache):
             run.at(requests[third].time, begin_counting)
             clock.start()
             outcomes = await run.run(side.advance)
-            return outcomes, side.moved_bytes() - uncounted
+            moved = side.moved_bytes()
+            return outcomes, moved - uncounted, moved
 
 
 def _endless_tokens(row, requests):
@@ -202,7 +245,7 @@ def measure(name, row, requests, nodes, gigabits, gpu_tokens, **cache):
     if name.startswith(ENDLESS):
         gpu_tokens = _endless_tokens(row, requests)
     counted = slice(len(requests) // 3, None)
-    outcomes, moved = asyncio.run(_replay(name, row, requests, nodes, gigabits, gpu_tokens, cache))
+    outcomes, moved, all_moved = asyncio.run(_replay(name, row, requests, nodes, gigabits, gpu_tokens, cache))
     outcomes = outcomes[counted]
     repeated = sum(traffic.repeated_tokens(requests, row.match_tokens or row.page_tokens * row.context_ranks)[counted])
     seconds = requests[-1].time - requests[counted.start].time
@@ -213,4 +256,5 @@ def measure(name, row, requests, nodes, gigabits, gpu_tokens, **cache):
         loaded=sum(outcome.loaded for outcome in outcomes),
         first_token_seconds=statistics.fmean(outcome.first_token_seconds for outcome in outcomes),
         rates={operation: size / seconds for operation, size in moved.items()},
+        written=all_moved["written"],
     )
