@@ -6,6 +6,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
@@ -104,12 +105,18 @@ impl RetainError {
     }
 }
 
+/// The most blocks that are expected from other nodes, and for how long after the last offer.
+const INCOMING_BLOCKS_MAX: usize = 1 << 18;
+const INCOMING_FOR_MS: u64 = 600_000;
+
 /// A node's table of retained blocks, which readers pass without its lock while it is empty.
 #[derive(Debug, Default)]
 pub(crate) struct Retention {
     table: Mutex<Table>,
     has_any: AtomicBool,
     is_restored: AtomicBool,
+    /// Blocks that another node retains and may be about to send, and until when.
+    incoming: Mutex<(BTreeSet<BlockKey>, u64)>,
     /// Held while the table and the blocks' protection change together.
     pub(crate) changing: tokio::sync::Mutex<()>,
 }
@@ -124,6 +131,24 @@ impl Retention {
 
     pub(crate) fn contains(&self, key: &BlockKey) -> bool {
         self.has_any.load(Ordering::Relaxed) && self.table.lock().contains(key)
+    }
+
+    /// Notes blocks that another node retains and has offered to this one, which lacks some.
+    pub(crate) fn expect(&self, keys: &[BlockKey], now_unix_ms: u64) {
+        let (incoming, until_unix_ms) = &mut *self.incoming.lock();
+        if now_unix_ms > *until_unix_ms || incoming.len() + keys.len() > INCOMING_BLOCKS_MAX {
+            incoming.clear();
+        }
+        incoming.extend(keys.iter().take(INCOMING_BLOCKS_MAX));
+        *until_unix_ms = now_unix_ms + INCOMING_FOR_MS;
+    }
+
+    pub(crate) fn is_expected(&self, key: &BlockKey, now_unix_ms: u64) -> bool {
+        let (incoming, until_unix_ms) = &mut *self.incoming.lock();
+        if now_unix_ms > *until_unix_ms {
+            incoming.clear();
+        }
+        incoming.contains(key)
     }
 
     pub(crate) fn renew(&self, read: &[BlockAddress], now_unix_ms: impl FnOnce() -> u64) {

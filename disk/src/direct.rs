@@ -60,6 +60,20 @@ pub(crate) fn read(file: &File, offset: u64, length: usize) -> io::Result<Bytes>
     Ok(Bytes::from(buffer).slice(first + skipped..first + skipped + length))
 }
 
+/// Fills the parts with consecutive bytes. Only a part that is not aligned, in memory or in the file, costs a copy.
+pub(crate) fn read_into(file: &File, mut offset: u64, parts: &mut [&mut [u8]]) -> io::Result<()> {
+    for part in parts {
+        let length = to_u64(part.len());
+        if excess(offset | address(part) | length) == 0 {
+            file.read_exact_at(part, offset)?;
+        } else {
+            part.copy_from_slice(&read(file, offset, part.len())?);
+        }
+        offset += length;
+    }
+    Ok(())
+}
+
 /// Writes the aligned middle of the pieces through `direct`, and their two ends through `buffered`. Both are the same file.
 pub(crate) fn write(
     buffered: &File,

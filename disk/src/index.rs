@@ -16,7 +16,8 @@ pub(crate) type DomainPrefix = [u8; 8];
 /// The metadata of a block that is held in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Summary {
-    pub(crate) key: BlockKey,
+    /// The block's key.
+    pub key: BlockKey,
     /// When the block expires; `u64::MAX` for never.
     pub expires_unix_ms: u64,
     pub(crate) domain: DomainPrefix,
@@ -66,12 +67,6 @@ impl Summary {
     /// Whether the block was stored with the flag [`Record::UNLISTED`].
     pub const fn is_unlisted(&self) -> bool {
         self.slot & Record::UNLISTED != 0
-    }
-
-    /// Whether both describe the same bytes with the same expiry, wherever they are stored.
-    pub fn is_same_block(&self, other: &Self) -> bool {
-        (self.key, self.checksum, self.expires_unix_ms)
-            == (other.key, other.checksum, other.expires_unix_ms)
     }
 
     /// Whether the block's header has this checksum, judged by the stored low bytes.

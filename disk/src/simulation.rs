@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use parking_lot::Mutex;
 use ultrakv_base::{to_u64, to_usize};
 
-use crate::storage::Storage;
+use crate::storage::{Storage, has_payloads};
 
 /// The size of a simulated device. A lower capacity stands for the files of other programs.
 const DEVICE_BYTES: u64 = 1 << 40;
@@ -16,7 +16,26 @@ const DEVICE_BYTES: u64 = 1 << 40;
 #[derive(Debug, Default)]
 pub struct Simulated {
     disk: Mutex<Disk>,
-    pause: Mutex<Option<mpsc::Receiver<()>>>,
+    pause: Pause,
+    payload_pause: Pause,
+}
+
+#[derive(Debug, Default)]
+struct Pause(Mutex<Option<mpsc::Receiver<()>>>);
+
+impl Pause {
+    fn begin(&self) -> mpsc::Sender<()> {
+        let (guard, resumed) = mpsc::channel();
+        *self.0.lock() = Some(resumed);
+        guard
+    }
+
+    fn wait(&self) {
+        let mut pause = self.0.lock();
+        if let Some(resumed) = pause.take() {
+            let _dropped = resumed.recv();
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -90,16 +109,12 @@ impl Simulated {
 
     /// Blocks all reads and writes until the result is dropped.
     pub fn pause(&self) -> mpsc::Sender<()> {
-        let (guard, resumed) = mpsc::channel();
-        *self.pause.lock() = Some(resumed);
-        guard
+        self.pause.begin()
     }
 
-    fn wait_until_resumed(&self) {
-        let mut pause = self.pause.lock();
-        if let Some(resumed) = pause.take() {
-            let _dropped = resumed.recv();
-        }
+    /// As [`Self::pause`], for the reads of payloads alone.
+    pub fn pause_payload_reads(&self) -> mpsc::Sender<()> {
+        self.payload_pause.begin()
     }
 
     /// Cuts the power: each 512-byte sector that was not synced survives only if `survives` says so.
@@ -148,19 +163,18 @@ impl Storage for Simulated {
     }
 
     fn read(&self, name: &str, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.wait_until_resumed();
+        if has_payloads(name) {
+            self.payload_pause.wait();
+        }
+        self.pause.wait();
         let mut disk = self.disk.lock();
         let start = to_usize(offset);
         let rest = disk.file(name)?.current.get(start..);
         io::Read::read_exact(&mut rest.unwrap_or_default(), buffer)
     }
 
-    fn read_ahead(&self, _: &str, _: u64, _: u32) -> io::Result<()> {
-        Ok(())
-    }
-
     fn write(&self, name: &str, offset: u64, pieces: &[&[u8]]) -> io::Result<()> {
-        self.wait_until_resumed();
+        self.pause.wait();
         let mut disk = self.disk.lock();
         let mut bytes = pieces.concat();
         disk.check_writable()?;

@@ -24,8 +24,8 @@ use ultrakv_base::{to_u64, to_usize};
 use crate::direct;
 use crate::directory::{CREATE, Directory};
 
-/// The kernel reads at most its read-ahead window for one call, and this is the default window.
-const READ_AHEAD_STEP_BYTES: u32 = 128 << 10;
+/// A buffered write of this size goes to the disk at once.
+const WRITE_BACK_BYTES_MIN: u64 = 128 << 10;
 const UNSYNCED_FILES_MAX: usize = 128;
 
 /// A flat folder of files. All methods block.
@@ -59,8 +59,15 @@ pub trait Storage: Debug + Send + Sync {
         read_buffered(self, name, offset, length)
     }
 
-    /// Hints that a range will be read soon with [`Storage::read`].
-    fn read_ahead(&self, name: &str, offset: u64, length: u32) -> io::Result<()>;
+    /// Reads a block's payload into the parts, in order.
+    fn read_payload_into(
+        &self,
+        name: &str,
+        offset: u64,
+        parts: &mut [&mut [u8]],
+    ) -> io::Result<()> {
+        read_buffered_into(self, name, offset, parts)
+    }
 
     /// Writes the pieces back to back, and creates the file if necessary.
     fn write(&self, name: &str, offset: u64, pieces: &[&[u8]]) -> io::Result<()>;
@@ -127,10 +134,6 @@ impl Storage for Absent {
     }
 
     fn read(&self, _: &str, _: u64, _: &mut [u8]) -> io::Result<()> {
-        not_open()
-    }
-
-    fn read_ahead(&self, _: &str, _: u64, _: u32) -> io::Result<()> {
         not_open()
     }
 
@@ -205,7 +208,7 @@ impl Folder {
     }
 }
 
-fn has_payloads(name: &str) -> bool {
+pub(crate) fn has_payloads(name: &str) -> bool {
     name.ends_with(".blocks")
 }
 
@@ -218,6 +221,19 @@ fn read_buffered(
     let mut payload = vec![0; to_usize(length)];
     storage.read(name, offset, &mut payload)?;
     Ok(payload.into())
+}
+
+fn read_buffered_into(
+    storage: &(impl Storage + ?Sized),
+    name: &str,
+    mut offset: u64,
+    parts: &mut [&mut [u8]],
+) -> io::Result<()> {
+    for part in parts {
+        storage.read(name, offset, part)?;
+        offset += to_u64(part.len());
+    }
+    Ok(())
 }
 
 fn write_zeros(storage: &(impl Storage + ?Sized), name: &str, range: Range<u64>) -> io::Result<()> {
@@ -276,14 +292,16 @@ impl Storage for Folder {
             .unwrap_or_else(|| read_buffered(self, name, offset, length))
     }
 
-    fn read_ahead(&self, name: &str, offset: u64, length: u32) -> io::Result<()> {
-        let file = self.directory.open(name, OFlags::RDONLY)?;
-        for step in 0..length.div_ceil(READ_AHEAD_STEP_BYTES) {
-            let done = step * READ_AHEAD_STEP_BYTES;
-            let bytes = NonZeroU64::new(READ_AHEAD_STEP_BYTES.min(length - done).into());
-            fadvise(&file, offset + u64::from(done), bytes, Advice::WillNeed)?;
-        }
-        Ok(())
+    fn read_payload_into(
+        &self,
+        name: &str,
+        offset: u64,
+        parts: &mut [&mut [u8]],
+    ) -> io::Result<()> {
+        let length = to_u64(parts.iter().map(|part| part.len()).sum());
+        let read = |file: &File| direct::read_into(file, offset, parts);
+        self.directly(name, OFlags::RDONLY, length, read)
+            .unwrap_or_else(|| read_buffered_into(self, name, offset, parts))
     }
 
     fn write(&self, name: &str, offset: u64, pieces: &[&[u8]]) -> io::Result<()> {
@@ -295,7 +313,7 @@ impl Storage for Folder {
         } else {
             self.directory
                 .on_file(&file, |it| direct::write_all(it, offset, pieces))?;
-            if length >= u64::from(READ_AHEAD_STEP_BYTES) {
+            if length >= WRITE_BACK_BYTES_MIN {
                 // On dirty pages this starts the write-back, so the disk works while the next pieces are copied. It is only a hint.
                 let _ = fadvise(&file, offset, NonZeroU64::new(length), Advice::DontNeed);
             }

@@ -94,7 +94,6 @@ fn a_block_is_readable_while_queued_when_written_and_after_a_restart() {
     }
     fs::write(path.join("12.index"), "not ours").unwrap();
     let store = start(&Arc::new(Folder::open(&path).unwrap()), 64 * MIB);
-    store.read_ahead(&[key(1), key(3)], u64::MAX);
     store.maintain(NOW);
     assert_eq!(store.read(&key(1), NOW), Some(big));
     assert_eq!(store.read(&key(2), NOW), Some(block(2, 0, 1)));

@@ -1,11 +1,12 @@
 """What the disk tier admits: its write budget, the shares of services, and its part in a member's capacity."""
 
 import contextlib
+import json
 import pathlib
 import tempfile
 
 import pytest
-from harness import diagnosis, nodes, persistence, testbed
+from harness import common, diagnosis, nodes, persistence, testbed
 from harness.persistence import report
 from harness.testbed import KIB, MIB, chain, wait_until
 from ultrakv import UltraKVError
@@ -82,6 +83,24 @@ def test_kept_prompts_get_the_last_of_the_budget_and_are_then_refused_by_name(st
     save(cache, new_prompts(32))
     assert count_whole(cache, kept) == len(kept)
     assert cache.keep_prefix(kept[0], 600, reserve=(32 * KIB, 0)).blocks == len(PROMPT)
+
+
+def test_a_drain_moves_a_kept_prompt_to_a_member_with_a_spent_budget_and_less_memory(binary, parent, connect):
+    sections = [persistence.settings(MIB, 16 * MIB, parent / "staying"), persistence.settings(16 * MIB, 16 * MIB, parent / "leaving")]
+    sections[0]["persistence"]["write_bytes_per_day"] = MIB
+    with testbed.start_cluster(binary, 2, sections[0], overrides={1: sections[1]}) as cluster:
+        staying, leaving = map(persistence.loaded, cluster.nodes)
+        cache = connect(leaving).namespace("m")
+        keys = chain(64)
+        assert cache.store(keys, PROMPT * 8) == len(keys)
+        cache.keep(keys, 3600)
+        flood = connect(staying).namespace("m")
+        wait_until(lambda: save(flood, new_prompts(16)) and report(staying)["declined"], "the budget to be spent")
+        name = json.loads(leaving.get("/v1/kv/nodes")[1])["node"]
+        job = wait_until(lambda: common.post(staying.admin, f"/v1/nodes/{name}/drain", {})[1].get("id"), "the join to end")
+        wait_until(lambda: json.loads(staying.get(f"/v1/cluster/jobs/{job}", "admin")[1])["state"] == "done", "the drain to end")
+        testbed.kill(leaving)
+        assert flood.lookup(keys) == len(keys)
 
 
 def test_a_service_with_a_quota_cannot_flush_the_others_from_the_disk(start, connect):

@@ -4,6 +4,7 @@ use async_recursion::async_recursion as boxed;
 use ultrakv_cache::{BlockAddress, BlockKey, Pin, PinOutcome};
 
 use super::CacheHandle;
+use super::disk::Reading;
 use crate::clock::Deadline;
 use crate::shard::{BlockLease, BlockPage, GetBlocks, LeasedBlock, LentBlock, ShardMsg, ShardPort};
 use crate::{Domain, RequestError};
@@ -72,8 +73,8 @@ impl CacheHandle {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<Option<LeasedBlock>>, RequestError> {
-        let (leases, _) = self
-            .lend_anywhere(domain, addresses, false, deadline)
+        let leases = self
+            .lend_anywhere(domain, addresses, Reading::Copy, deadline)
             .await?;
         Ok(whole(leases))
     }
@@ -123,10 +124,14 @@ impl CacheHandle {
         is_use: bool,
         deadline: Deadline,
     ) -> Result<Vec<Option<BlockLease>>, RequestError> {
-        let (leases, from_disk) = self
-            .lend_anywhere(domain, addresses, is_use, deadline)
+        let reading = if is_use {
+            Reading::Use
+        } else {
+            Reading::Counted
+        };
+        let leases = self
+            .lend_anywhere(domain, addresses, reading, deadline)
             .await?;
-        self.promote_later(*domain, from_disk, is_use);
         if is_use {
             let found = addresses.iter().zip(&leases);
             let found = found.filter_map(|(address, lease)| lease.as_ref().and(Some(address)));

@@ -1,48 +1,57 @@
-//! The handle's use of the disk tier: serving misses from it, and promoting what was read.
+//! The handle's use of the disk tier: serving misses from it, reading ahead, and prefetching.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_recursion::async_recursion as boxed;
 use tokio::sync::{Mutex, Semaphore};
-use ultrakv_cache::{BlockAddress, BlockKey, Pin};
+use ultrakv_base::to_usize;
+use ultrakv_cache::{BlockAddress, BlockKey};
 
-use super::{Admission, BlockPut, CacheHandle};
+use super::CacheHandle;
+use super::promote::{Leases, Promotions, Purpose};
 use crate::clock::Deadline;
-use crate::persistence::{DiskBlock, ReadTimes};
+use crate::persistence::{Found, ReadTimes};
 use crate::retention::Retention;
-use crate::shard::{BlockLease, Condition};
+use crate::shard::BlockLease;
 use crate::{Disk, Domain, RequestError};
 
-/// Most disk reads whose blocks wait to be promoted to memory. The blocks of further reads stay on disk only.
-const PROMOTIONS_MAX: usize = 4;
-const PROMOTE_WITHIN: Duration = Duration::from_secs(10);
+const PREFETCH_WITHIN: Duration = Duration::from_secs(10);
 /// Most prefetches that are queued or running.
 const PREFETCHES_MAX: usize = 64;
 const PREFETCH_WINDOW_BYTES: u64 = 16 << 20;
+const PREFETCH_WINDOW_BLOCKS_MAX: usize = 512;
 
 /// The disk tier as the cache handle uses it, with the state of promotions and prefetches from disk.
 pub(crate) struct DiskTier {
-    disk: Disk,
+    pub(super) disk: Disk,
+    pub(super) promotions: Arc<Promotions>,
     /// How many blocks are read ahead; 0 for none.
     read_ahead_blocks: u32,
-    promotions: Arc<Semaphore>,
     prefetches: Arc<Semaphore>,
     /// A lock that makes prefetches from disk run one at a time, so that the request that was queued first is ready first.
     prefetch_order: Arc<Mutex<()>>,
-    /// A lock that serializes promotions from disk to memory, so that each block of a chain finds its parent.
-    order: Arc<Mutex<()>>,
+}
+
+/// What a read is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reading {
+    /// A client's read, which counts as a use.
+    Use,
+    /// A client's read whose use has been counted.
+    Counted,
+    /// A copy for another place, which leaves the tiers as they are.
+    Copy,
 }
 
 impl DiskTier {
     pub(crate) fn new(disk: Disk, read_ahead_blocks: u32) -> Self {
         Self {
             disk,
+            promotions: Arc::default(),
             read_ahead_blocks,
-            promotions: Arc::new(Semaphore::new(PROMOTIONS_MAX)),
             prefetches: Arc::new(Semaphore::new(PREFETCHES_MAX)),
             prefetch_order: Arc::default(),
-            order: Arc::default(),
         }
     }
 
@@ -113,13 +122,8 @@ impl CacheHandle {
         let blocks_max = domain
             .read_ahead_blocks_max
             .unwrap_or(tier.read_ahead_blocks);
-        let keys = addresses.zip(0..blocks_max).map(|(address, _)| address.key);
-        let keys: Vec<_> = keys
-            .filter(|key| tier.disk.holds(domain, key, false))
-            .collect();
-        if !keys.is_empty() {
-            tier.disk.read_ahead(keys);
-        }
+        let blocks = on_disk(&tier.disk, domain, addresses.take(to_usize(blocks_max)));
+        self.begin_promotion(domain, &blocks, Purpose::ReadAhead);
     }
 
     /// Copies those of these blocks that are only on disk into memory: in the background, in order, and up to a quarter of the budget.
@@ -133,7 +137,7 @@ impl CacheHandle {
         };
         let cache = self.clone();
         let order = Arc::clone(&tier.prefetch_order);
-        let deadline = tier.disk.deadline(PROMOTE_WITHIN);
+        let deadline = tier.disk.deadline(PREFETCH_WITHIN);
         tokio::spawn(async move {
             let _first = order.lock().await;
             // What is not prefetched is read when it is loaded.
@@ -148,102 +152,88 @@ impl CacheHandle {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<(), RequestError> {
+        let Some(disk) = self.disk() else {
+            return Ok(());
+        };
         let is_resident = self.are_resident(addresses, deadline).await?;
+        let absent = addresses.iter().zip(is_resident).filter(|(_, is)| !is);
+        let blocks = on_disk(disk, domain, absent.map(|(address, _)| address));
         let mut bytes_left = self.bytes_max() / 4;
-        let mut absent = Vec::new();
-        for (address, is_resident) in addresses.iter().zip(is_resident) {
-            let bytes = self
-                .disk()
-                .and_then(|disk| disk.payload_bytes(&address.key));
-            if !is_resident && let Some(bytes) = bytes {
-                let Some(left) = bytes_left.checked_sub(bytes) else {
-                    break;
-                };
-                bytes_left = left;
-                absent.push((left / PREFETCH_WINDOW_BYTES, *address));
+        let mut window = Vec::new();
+        let mut window_bytes = 0;
+        for (address, found) in blocks {
+            let bytes = u64::from(found.summary.length);
+            let Some(left) = bytes_left.checked_sub(bytes) else {
+                break;
+            };
+            bytes_left = left;
+            window.push((address, found));
+            window_bytes += bytes;
+            if window_bytes >= PREFETCH_WINDOW_BYTES || window.len() == PREFETCH_WINDOW_BLOCKS_MAX {
+                self.promote(domain, &window, Purpose::Keep, deadline)
+                    .await?;
+                window.clear();
+                window_bytes = 0;
             }
         }
-        for window in absent.chunk_by(same_window) {
-            let (window, mut leases): (Vec<_>, Vec<_>) =
-                window.iter().map(|(_, address)| (*address, None)).unzip();
-            let puts = self
-                .read_missing(domain, &window, &mut leases, deadline)
-                .await?;
-            self.promote(domain, puts, deadline).await;
-        }
+        self.promote(domain, &window, Purpose::Keep, deadline)
+            .await?;
         Ok(())
     }
 
-    /// Reads the blocks that are `None` in `leases` from disk into `leases`, and returns the writes that would promote them to memory.
+    /// Reads the blocks that are `None` in `leases` from disk: into memory, or into buffers if they are not to stay there.
     #[boxed]
     pub(super) async fn read_missing(
         &self,
         domain: &Domain,
         addresses: &[BlockAddress],
         leases: &mut [Option<BlockLease>],
+        reading: Reading,
         deadline: Deadline,
-    ) -> Result<Vec<BlockPut>, RequestError> {
+    ) -> Result<(), RequestError> {
         let Some(disk) = self.disk() else {
-            return Ok(Vec::new());
+            return Ok(());
         };
-        let mut missing = Vec::new();
-        for (address, lease) in addresses
+        let missing = addresses
             .iter()
-            .zip(leases)
-            .filter(|(_, lease)| lease.is_none())
-        {
-            missing.push(((*address, lease), address.key));
+            .zip(&*leases)
+            .filter(|(_, lease)| lease.is_none());
+        let blocks = on_disk(disk, domain, missing.map(|(address, _)| address));
+        if blocks.is_empty() {
+            return Ok(());
         }
-        let blocks = disk.read(domain, missing, deadline).await?;
-        let mut puts = Vec::with_capacity(blocks.len());
-        for ((address, lease), DiskBlock { record, payload }) in blocks {
-            let header = record.header;
-            let ttl_ms = disk.ttl_ms(record.expires_unix_ms);
-            let extents = vec![payload.clone()];
-            *lease = Some(BlockLease {
-                header,
-                extents,
-                ttl_ms,
-            });
-            puts.push(BlockPut {
-                address,
-                parent: record.parent,
-                depth: record.depth.into(),
-                header,
-                payload,
-                pin: Pin::None,
-                ttl_ms,
-            });
-        }
-        Ok(puts)
-    }
-
-    /// Keeps blocks that were read from disk there for longer, and copies them into memory in the background.
-    pub(super) fn promote_later(&self, domain: Domain, puts: Vec<BlockPut>, is_use: bool) {
-        if puts.is_empty() {
-            return;
-        }
-        let Some(tier) = self.inner.disk.as_ref() else {
-            return;
+        let mut read = if reading == Reading::Copy {
+            Leases::new()
+        } else {
+            self.promote(domain, &blocks, Purpose::Load, deadline)
+                .await?
         };
-        for put in &puts {
-            if is_use {
-                tier.disk.store().touch(&put.address.key)
-            } else {
-                tier.disk.store().refresh(&put.address.key)
+        let declined = blocks
+            .iter()
+            .filter(|(address, _)| !read.contains_key(&address.key));
+        let declined = Vec::from_iter(declined.map(|(_, found)| *found));
+        let buffers = disk.read_to_buffers(&declined, deadline).await?;
+        for (found, buffer) in declined.iter().zip(buffers) {
+            read.extend(buffer.map(|buffer| (found.summary.key, buffer)));
+        }
+        for (address, found) in &blocks {
+            // A read that was joined may be of a block that was deleted and stored again since.
+            let is_other = |it: &BlockLease| !found.summary.has_checksum(it.header.checksum);
+            if read.get(&address.key).is_some_and(is_other) {
+                read.remove(&address.key);
+            }
+            match reading {
+                Reading::Use => disk.store().touch(&address.key),
+                Reading::Counted => disk.store().refresh(&address.key),
+                Reading::Copy => {}
             }
         }
-        let Ok(permit) = Arc::clone(&tier.promotions).try_acquire_owned() else {
-            return;
-        };
-        let cache = self.clone();
-        let order = Arc::clone(&tier.order);
-        let deadline = tier.disk.deadline(PROMOTE_WITHIN);
-        tokio::spawn(async move {
-            let _guard = order.lock().await;
-            cache.promote(&domain, puts, deadline).await;
-            drop(permit);
-        });
+        for (address, lease) in addresses.iter().zip(leases) {
+            if lease.is_none() {
+                *lease = read.get(&address.key).cloned();
+            }
+        }
+        Ok(())
     }
 
     /// Copies a block from disk into memory, and returns whether it was on disk.
@@ -253,26 +243,20 @@ impl CacheHandle {
         address: BlockAddress,
         deadline: Deadline,
     ) -> Result<bool, RequestError> {
-        let puts = self
-            .read_missing(domain, &[address], &mut [None], deadline)
-            .await?;
-        let is_on_disk = !puts.is_empty();
-        self.promote(domain, puts, deadline).await;
-        Ok(is_on_disk)
-    }
-
-    async fn promote(&self, domain: &Domain, puts: Vec<BlockPut>, deadline: Deadline) {
-        // The reader may accept a greater loss than these blocks' keys stand for.
-        let domain = domain.for_bytes(domain.encoding());
-        for put in puts {
-            let condition = Condition::OnDisk(put.address.key, put.header.checksum);
-            if let Ok(Admission::Pages(writer)) =
-                self.reserve_if(&domain, &put, condition, deadline).await
-            {
-                // A block that is not promoted is still on disk.
-                let _ = writer.put(&put, deadline).await;
+        let find = || self.disk()?.find_in(domain, &address.key);
+        // The first attempt may join the run of a reader, which gives up on a full memory.
+        for _ in 0..2 {
+            let Some(found) = find() else {
+                return Ok(false);
+            };
+            let leases = self
+                .promote(domain, &[(address, found)], Purpose::Keep, deadline)
+                .await?;
+            if !leases.is_empty() {
+                break;
             }
         }
+        Ok(true)
     }
 
     /// Returns the disk tier if `shard` is its number in block listings, which is the one after the last host shard's.
@@ -284,6 +268,13 @@ impl CacheHandle {
     }
 }
 
-const fn same_window(one: &(u64, BlockAddress), other: &(u64, BlockAddress)) -> bool {
-    one.0 == other.0
+/// Those of these blocks that the disk has.
+fn on_disk<'a>(
+    disk: &Disk,
+    domain: &Domain,
+    addresses: impl Iterator<Item = &'a BlockAddress>,
+) -> Vec<(BlockAddress, Found)> {
+    let found =
+        addresses.filter_map(|address| Some((*address, disk.find_in(domain, &address.key)?)));
+    found.collect()
 }

@@ -15,6 +15,7 @@ mod gpu;
 mod holds;
 mod losses;
 mod policy;
+mod promote;
 mod put;
 mod quotas;
 mod restart;

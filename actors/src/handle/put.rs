@@ -12,7 +12,7 @@ use ultrakv_cache::{
 
 use super::{BlockWriter, CacheHandle};
 use crate::clock::Deadline;
-use crate::shard::{Condition, Reserved};
+use crate::shard::{Condition, Reserved, WhenFull};
 use crate::{Domain, RequestError};
 
 /// The most that one block counts against its shard's gate, so that the largest does not shut out all other writers.
@@ -150,7 +150,8 @@ impl CacheHandle {
             Some(ancestor) if condition == Condition::None => self.after(ancestor, put),
             _ => condition,
         };
-        let reserved = self.reserve_blocks(domain, std::slice::from_ref(put), condition, deadline);
+        let run = std::slice::from_ref(put);
+        let reserved = self.reserve_blocks(domain, run, condition, WhenFull::Wait, deadline);
         let link = Link {
             cache: self.clone(),
             tip,
@@ -207,22 +208,27 @@ impl CacheHandle {
             Some(parent) if needs_parent => self.after(parent, first),
             _ => Condition::None,
         };
-        self.reserve_blocks(domain, run, condition, deadline).await
+        self.reserve_blocks(domain, run, condition, WhenFull::Wait, deadline)
+            .await
     }
 
-    async fn reserve_blocks(
+    pub(super) async fn reserve_blocks(
         &self,
         domain: &Domain,
         run: &[BlockPut],
         condition: Condition,
+        when_full: WhenFull,
         deadline: Deadline,
     ) -> Result<Vec<Admission>, PutError> {
         let shard = self.block_shard();
         let watch = shard.clock.stopwatch();
         let bytes = run.iter().map(|put| put.header.payload_bytes);
-        let permit = shard
-            .gate
-            .enter_with(bytes.fold(0, u64::saturating_add).min(GATE_BYTES_MAX))?;
+        let bytes = bytes.fold(0, u64::saturating_add).min(GATE_BYTES_MAX);
+        // Promotions have a limit of their own, so that a slow disk does not shut writers out.
+        let permit = match condition {
+            Condition::OnDisk(..) => shard.gate.enter()?,
+            _ => shard.gate.enter_with(bytes)?,
+        };
         let contract_id = self.inner.coder.contract_id(domain.encoding());
         let blocks = run.iter().map(|put| ReserveBlock {
             key: put.address.key,
@@ -241,16 +247,17 @@ impl CacheHandle {
         });
         let blocks: Vec<ReserveBlock> = blocks.collect();
         let reserved = shard
-            .reserve(&permit, &blocks, domain, condition, deadline)
+            .reserve(&permit, &blocks, domain, condition, when_full, deadline)
             .await?;
         let conditions = std::iter::once(condition).chain(std::iter::repeat(Condition::None));
         let admissions = reserved.into_iter().zip(run).zip(conditions);
-        let admissions = admissions.map(|((reserved, put), condition)| match reserved {
+        let admissions = admissions.map(|((reserved, put), shared)| match reserved {
             Reserved::Pages(reservation) => {
                 let mut writer =
                     BlockWriter::new(Arc::clone(shard), reservation, permit.clone(), put);
                 writer.timer = Some((watch, self.inner.seconds.put.clone()));
-                writer.condition = condition;
+                let own = condition.of_block(put.address.key, put.header.checksum);
+                writer.condition = own.unwrap_or(shared);
                 Ok(Admission::Pages(Box::new(writer)))
             }
             Reserved::Known => Ok(Admission::Settled(Stored::Known)),

@@ -60,6 +60,10 @@ impl CacheHandle {
             blocks.extend(self.sized(domain, chain, prompt.ttl_ms, deadline).await?);
         }
         if blocks.len() < chains.iter().map(Vec::len).sum() {
+            // The other node sends them next, and memory may be too small to hold them until it asks again.
+            self.inner
+                .retention
+                .expect(&chains.concat(), self.unix_ms());
             return Err(RetainError::NotCached);
         }
         let account = self.retention_account(domain, &prompt.service, bytes_max);

@@ -7,7 +7,8 @@ use async_recursion::async_recursion as boxed;
 use futures::future::join_all;
 use ultrakv_cache::{BlockAddress, BlockKey};
 
-use super::{BlockPut, CacheHandle};
+use super::CacheHandle;
+use super::disk::Reading;
 use crate::clock::Deadline;
 use crate::gpu::GpuBlock;
 use crate::shard::BlockLease;
@@ -61,14 +62,14 @@ impl CacheHandle {
         found.filter(|block| block.domain.arena == domain.arena)
     }
 
-    /// Leases each block from host memory, else a GPU, else disk. Also returns the writes that would promote the disk's blocks.
+    /// Leases each block from host memory, else a GPU, else disk.
     pub(super) async fn lend_anywhere(
         &self,
         domain: &Domain,
         addresses: &[BlockAddress],
-        is_use: bool,
+        reading: Reading,
         deadline: Deadline,
-    ) -> Result<(Vec<Option<BlockLease>>, Vec<BlockPut>), RequestError> {
+    ) -> Result<Vec<Option<BlockLease>>, RequestError> {
         let mut on_gpus = Vec::new();
         if !self.inner.gpus.shards.is_empty() {
             for address in addresses {
@@ -76,18 +77,16 @@ impl CacheHandle {
             }
         }
         let mut leases = self
-            .lend_resident(domain, addresses, is_use, deadline)
+            .lend_resident(domain, addresses, reading == Reading::Use, deadline)
             .await?;
         if !on_gpus.is_empty() {
             Box::pin(self.read_from_gpus(on_gpus, &mut leases, deadline)).await;
         }
-        if leases.iter().all(Option::is_some) {
-            return Ok((leases, Vec::new()));
+        if leases.iter().any(Option::is_none) {
+            self.read_missing(domain, addresses, &mut leases, reading, deadline)
+                .await?;
         }
-        let from_disk = self
-            .read_missing(domain, addresses, &mut leases, deadline)
-            .await?;
-        Ok((leases, from_disk))
+        Ok(leases)
     }
 
     /// Reads the blocks that are `None` in `leases` from the GPUs. It waits for half of the remaining time, leaving the rest for the disk.

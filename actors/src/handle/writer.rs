@@ -36,7 +36,7 @@ pub struct BlockWriter {
     pub(super) condition: Condition,
 }
 
-/// A writer's pages, while a GPU fills them.
+/// A writer's pages, while a GPU or a disk fills them.
 pub struct LentPages {
     parts: Vec<Box<dyn AsMut<[u8]> + Send>>,
     writer: Box<BlockWriter>,
@@ -49,6 +49,15 @@ impl Target for LentPages {
 }
 
 impl LentPages {
+    /// Marks the pages as completely written, with the checksum that was taken over them.
+    pub(super) fn filled_with(self, checksum: Checksum) -> Box<BlockWriter> {
+        let Self { parts, mut writer } = self;
+        drop(parts);
+        writer.checksum = checksum;
+        writer.written_bytes = writer.payload_bytes;
+        writer
+    }
+
     /// Marks the pages as completely written, and hashes their contents.
     pub async fn filled(self) -> Box<BlockWriter> {
         let Self {

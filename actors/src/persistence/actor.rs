@@ -11,7 +11,6 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 use tokio::time::timeout;
-use ultrakv_cache::BlockKey;
 use ultrakv_disk::{Record, Store, Stores, Summary};
 
 use super::pace::Pace;
@@ -108,32 +107,47 @@ impl FolderPort {
         outcome.and_then(Result::ok).ok_or(RequestError::Stopped)
     }
 
-    /// Reads a block on one of the folder's threads. It is a miss when the disk is stalled. The future must be run to its end.
-    pub(super) async fn fetch(&self, key: BlockKey, summary: Summary) -> Option<(Record, Bytes)> {
+    /// Reads a block into a new buffer, as [`Self::read`].
+    pub(super) async fn fetch(&self, summary: Summary) -> Option<(Record, Bytes)> {
+        let fetch = move |store: &Store, now_unix_ms| store.fetch(&summary.key, now_unix_ms);
+        self.read(summary, fetch).await
+    }
+
+    /// Runs the read of a block with [`Self::on_reader`], and times it. The future must be run to its end.
+    pub(super) async fn read<T: Send + 'static>(
+        &self,
+        summary: Summary,
+        read: impl FnOnce(&Store, u64) -> Option<T> + Send + 'static,
+    ) -> Option<T> {
         if !summary.is_written() {
-            return self.fetch_untimed(key).await;
+            return self.on_reader(read).await?;
         }
         let bytes = summary.length.into();
         self.pace.lock().begin_read(bytes, self.clock.boot_us());
-        let block = self.fetch_untimed(key).await;
+        let block = self.on_reader(read).await.flatten();
         let now_us = self.clock.boot_us();
         self.pace.lock().end_read(bytes, block.is_some(), now_us);
         block
     }
 
-    async fn fetch_untimed(&self, key: BlockKey) -> Option<(Record, Bytes)> {
-        let fetch = async {
+    /// Runs a job on one of the folder's reader threads, with the Unix time in milliseconds. Returns `None` when the disk is stalled;
+    /// a job that has begun then keeps what it owns until it ends.
+    pub(super) async fn on_reader<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&Store, u64) -> T + Send + 'static,
+    ) -> Option<T> {
+        let run = async {
             let permit = Arc::clone(&self.readers).acquire_owned().await.ok()?;
             let stores = Arc::clone(&self.stores);
             let folder = self.folder;
             let now = self.clock.unix().0;
-            let read = spawn_blocking(move || {
+            let thread = spawn_blocking(move || {
                 let _thread = permit;
-                stores.get(folder).fetch(&key, now)
+                job(stores.get(folder), now)
             });
-            read.await.ok()?
+            thread.await.ok()
         };
-        self.unless_stalled(fetch).await?
+        self.unless_stalled(run).await?
     }
 
     /// As [`Disk::flush`], for this folder. A stalled one has dropped its queue, so it is not waited for.
@@ -258,7 +272,6 @@ impl Actor for PersistenceActor {
                 };
                 port.work(maintain).await?;
                 port.watch();
-                disk.expire_read_aheads();
                 myself.send_after(TICK, || PersistenceMsg::Tick);
             }
         }

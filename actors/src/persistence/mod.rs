@@ -3,7 +3,7 @@
 //! ```text
 //!   ShardActor ── evicted pages, on loan ──► queue ── PersistenceActor ──► segments
 //!        ▲                                     │                              │
-//!        └──── promotion ◄──── reader ◄────────┴───────── reader threads ─────┘
+//!        └─── reserved pages ◄─────────────────┴───────── reader threads ─────┘
 //! ```
 //!
 //! All state is in the [`Stores`], so a restart of an actor loses nothing. A folder's writes run one at a time, in its actor; reads do
@@ -36,7 +36,7 @@ use actor::FolderPort;
 pub(crate) use actor::PersistenceActor;
 pub use main_folder::MainFolder;
 pub use pace::ReadTimes;
-pub(crate) use read::DiskBlock;
+pub(crate) use read::Found;
 
 use crate::clock::{Clock, Deadline};
 use crate::retention::Retention;
@@ -304,7 +304,7 @@ impl Disk {
     /// Whether this block of the domain is on disk. With `is_use`, it survives the next reclamation of its segment.
     #[must_use]
     pub fn holds(&self, domain: &Domain, key: &BlockKey, is_use: bool) -> bool {
-        let is_here = self.find(key).is_some_and(|found| found.is_in(&domain.tag));
+        let is_here = self.find_in(domain, key).is_some();
         if is_here && is_use {
             self.store().touch(key);
         }
@@ -372,6 +372,9 @@ impl Disk {
             claim.worth = claim.worth.max(Worth::Kept);
         }
         let now = self.now();
+        if self.inner.retention.is_expected(&block.key, now) {
+            claim.worth = Worth::Owed;
+        }
         let is_listed = self.is_listed(&block.key);
         // A block that was listed after it was written is written again, unless a crash in between must not lose it.
         if is_listed && self.find(&block.key).is_some_and(|it| it.is_unlisted()) && !is_retained {
@@ -483,7 +486,7 @@ impl Disk {
         self.inner.clock.deadline(within)
     }
 
-    async fn until<T>(
+    pub(crate) async fn until<T>(
         &self,
         deadline: Deadline,
         future: impl Future<Output = T>,

@@ -7,8 +7,8 @@ use futures::future::join_all;
 use ultrakv_cache::BlockKey;
 use ultrakv_disk::Summary;
 
-use super::Disk;
 use super::actor::READERS_MAX;
+use super::{Disk, Found};
 use crate::Domain;
 use crate::clock::Deadline;
 use crate::telemetry::float;
@@ -103,10 +103,10 @@ impl Pace {
 }
 
 /// A block that only a disk has, with its index among the caller's.
-type Written = (usize, BlockKey, Summary);
+type Written = (usize, Summary);
 
 fn total_bytes(blocks: &[Written]) -> u64 {
-    blocks.iter().map(|(_, _, it)| u64::from(it.length)).sum()
+    blocks.iter().map(|(_, it)| u64::from(it.length)).sum()
 }
 
 fn duration(seconds: f64) -> Duration {
@@ -120,18 +120,13 @@ impl Disk {
         domain: &Domain,
         keys: &[Option<BlockKey>],
     ) -> BTreeMap<usize, Vec<Written>> {
-        let now = self.now();
         let mut folders = BTreeMap::<_, Vec<_>>::new();
         for (index, key) in keys.iter().enumerate() {
             if let Some(key) = key
-                && let Some((folder, summary)) = self.store().find(key, now)
-                && summary.is_in(&domain.tag)
+                && let Some(Found { folder, summary }) = self.find_in(domain, key)
                 && summary.is_written()
             {
-                folders
-                    .entry(folder)
-                    .or_default()
-                    .push((index, *key, summary));
+                folders.entry(folder).or_default().push((index, summary));
             }
         }
         folders
@@ -176,7 +171,7 @@ impl Disk {
             let (byte_seconds, queue_seconds) = pace.estimate(clock.boot_us());
             wait_seconds = wait_seconds.max(queue_seconds);
             longest_seconds = longest_seconds.max(float(total_bytes(blocks)) * byte_seconds);
-            for (index, _, summary) in blocks {
+            for (index, summary) in blocks {
                 seconds[*index] = f64::from(summary.length) * byte_seconds;
             }
         }
@@ -193,10 +188,10 @@ impl Disk {
         let port = self.port(folder);
         let mut reads = Vec::new();
         let mut bytes = 0;
-        for (_, key, summary) in blocks {
+        for (_, summary) in blocks {
             bytes += u64::from(summary.length);
             if reads.is_empty() || bytes <= PROBE_BYTES_MAX {
-                reads.push(port.fetch(key, summary));
+                reads.push(port.fetch(summary));
             }
         }
         join_all(reads).await;

@@ -1,68 +1,48 @@
-//! Reads from disk: in parallel, once for all callers that want the same block, and within a bound on their buffers.
+//! Reads from disk: into the caller's pages, or into buffers from a bounded pool.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _, Shared, join_all};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::JoinHandle;
-use ultrakv_cache::{BlockAddress, BlockKey};
-use ultrakv_disk::{Record, Summary};
+use ultrakv_cache::{BlockAddress, BlockKey, Checksum};
+use ultrakv_disk::{Record, Store, Summary};
+use ultrakv_gpu::Target;
 
 use super::Disk;
-use crate::buffer_limit::{block_pool_bytes, pool_bytes};
+use crate::buffer_limit::block_pool_bytes;
 use crate::clock::Deadline;
-use crate::{Domain, RequestError};
+use crate::{BlockLease, Domain, RequestError};
 
-/// Limits on the bytes of disk read buffers held by all readers, and by one call. Blocks beyond a call's limit are misses.
-const BUFFER_BYTES_MAX: usize = 1 << 30;
-const CALL_BYTES_MAX: usize = 1 << 29;
-/// Limit on the bytes that were read ahead and wait for their reader, and the least that one block counts for.
-const AHEAD_BYTES_MAX: usize = 128 << 20;
-const AHEAD_BLOCK_BYTES_MIN: u32 = 32 << 10;
-/// How long a block that was read ahead waits for its reader.
-const AHEAD_KEPT_FOR: Duration = Duration::from_secs(2);
+/// The most bytes in the buffers of all readers. The blocks of one call that exceed it are misses.
+const BUFFER_BYTES_MAX: usize = 1 << 29;
 
-/// A verified block from disk.
-#[derive(Clone, Debug)]
-pub(crate) struct DiskBlock {
-    pub(crate) record: Record,
-    pub(crate) payload: Bytes,
+/// A block that is on disk.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Found {
+    pub(super) folder: usize,
+    pub(crate) summary: Summary,
 }
 
-type Read = Shared<BoxFuture<'static, Option<DiskBlock>>>;
+type Read = Shared<BoxFuture<'static, Option<BlockLease>>>;
 
-/// A read that nobody waits for yet.
-#[derive(Debug)]
-struct Ahead {
-    task: JoinHandle<Option<(Record, Bytes)>>,
-    /// The block as it was when the read began.
-    summary: Summary,
-    until: Deadline,
-    _permit: OwnedSemaphorePermit,
-}
-
+/// The reads into buffers. Callers that want the same block share one.
 #[derive(Debug)]
 pub(super) struct Reads {
     running: Mutex<BTreeMap<BlockKey, Read>>,
     buffer_bytes: Arc<Semaphore>,
-    /// Its lock is taken after that of `running`.
-    ahead: Mutex<BTreeMap<BlockKey, Ahead>>,
-    ahead_bytes: Arc<Semaphore>,
+    buffer_bytes_max: u32,
 }
 
 impl Default for Reads {
     fn default() -> Self {
+        let bytes = block_pool_bytes(BUFFER_BYTES_MAX);
         Self {
             running: Mutex::default(),
-            buffer_bytes: Arc::new(Semaphore::new(block_pool_bytes(BUFFER_BYTES_MAX))),
-            ahead: Mutex::default(),
-            ahead_bytes: Arc::new(Semaphore::new(
-                AHEAD_BYTES_MAX.min(pool_bytes(BUFFER_BYTES_MAX) / 2),
-            )),
+            buffer_bytes: Arc::new(Semaphore::new(bytes)),
+            buffer_bytes_max: u32::try_from(bytes).unwrap_or(u32::MAX),
         }
     }
 }
@@ -87,120 +67,96 @@ impl Disk {
         absent.for_each(|(address, _)| self.store().touch(&address.key));
     }
 
-    /// Reads the wanted blocks that are on disk, and returns each with the caller's tag for its key.
-    pub(crate) async fn read<T>(
+    pub(crate) fn find_in(&self, domain: &Domain, key: &BlockKey) -> Option<Found> {
+        let (folder, summary) = self.store().find(key, self.now())?;
+        summary
+            .is_in(&domain.tag)
+            .then_some(Found { folder, summary })
+    }
+
+    /// Reads the records of these blocks. Those that cannot be read are left out.
+    pub(crate) async fn records(&self, blocks: &[Found]) -> BTreeMap<BlockKey, Record> {
+        let mut folders = BTreeMap::<usize, Vec<BlockKey>>::new();
+        for Found { folder, summary } in blocks {
+            folders.entry(*folder).or_default().push(summary.key);
+        }
+        let reads = folders.into_iter().map(|(folder, keys)| {
+            self.port(folder).on_reader(move |store, _| {
+                Vec::from_iter(keys.iter().filter_map(|key| store.describe(key)))
+            })
+        });
+        let records = join_all(reads).await.into_iter().flatten().flatten();
+        records.map(|record| (record.key, record)).collect()
+    }
+
+    /// Reads a block into `pages`, and returns them with the checksum that verified it. The reader thread owns them until the kernel
+    /// returns the read, even if this gives up on a stalled disk. The future must be run to its end.
+    pub(crate) async fn read_into<T: Target>(
         &self,
-        domain: &Domain,
-        wanted: Vec<(T, BlockKey)>,
+        found: Found,
+        record: Record,
+        mut pages: T,
+    ) -> Option<(T, Checksum)> {
+        let read = move |store: &Store, now_unix_ms| {
+            let checksum = store.fetch_into(&record, &mut pages.parts(), now_unix_ms)?;
+            store.count_hit(&record);
+            Some((pages, checksum))
+        };
+        self.port(found.folder).read(found.summary, read).await
+    }
+
+    /// Reads the leading blocks that fit the pool into buffers. One that cannot be read is `None`.
+    pub(crate) async fn read_to_buffers(
+        &self,
+        blocks: &[Found],
         deadline: Deadline,
-    ) -> Result<Vec<(T, DiskBlock)>, RequestError> {
-        let call_bytes_max = u32::try_from(block_pool_bytes(CALL_BYTES_MAX)).unwrap_or(u32::MAX);
-        let mut found = Vec::new();
+    ) -> Result<Vec<Option<BlockLease>>, RequestError> {
+        let pool = &self.inner.reads;
         let mut bytes = 0;
-        for (tag, key) in wanted {
-            let block = self.store().find(&key, self.now());
-            let Some((folder, summary)) = block.filter(|(_, it)| it.is_in(&domain.tag)) else {
-                continue;
-            };
-            if bytes + summary.length > call_bytes_max {
+        let mut fitting = Vec::new();
+        for found in blocks {
+            if bytes + found.summary.length > pool.buffer_bytes_max {
                 break;
             }
-            bytes += summary.length;
-            found.push((tag, key, folder, summary));
-        }
-        if found.is_empty() {
-            return Ok(Vec::new());
+            bytes += found.summary.length;
+            fitting.push(*found);
         }
         // All at once, so that no two calls wait for each other's buffers.
-        let buffers = Arc::clone(&self.inner.reads.buffer_bytes).acquire_many_owned(bytes);
+        let buffers = Arc::clone(&pool.buffer_bytes).acquire_many_owned(bytes);
         let mut buffers = self
             .until(deadline, buffers)
             .await?
             .map_err(|_| RequestError::Stopped)?;
-        let reads = found.iter().filter_map(|(_, key, folder, summary)| {
-            let permit = buffers.split(usize::try_from(summary.length).ok()?)?;
-            Some(self.read_once(*key, *folder, summary, permit))
+        let reads = fitting.into_iter().map_while(|found| {
+            let permit = buffers.split(usize::try_from(found.summary.length).ok()?)?;
+            Some(self.read_once(found, permit))
         });
         let reads: Vec<Read> = reads.collect();
-        let blocks = self.until(deadline, join_all(reads)).await?;
-        let blocks = found
-            .into_iter()
-            .zip(blocks)
-            .filter_map(|((tag, _, _, summary), block)| {
-                // A read that was joined may be of a block that was deleted and stored again since.
-                Some((
-                    tag,
-                    block.filter(|block| summary.has_checksum(block.record.header.checksum))?,
-                ))
-            });
-        Ok(blocks.collect())
+        self.until(deadline, join_all(reads)).await
     }
 
-    fn read_once(
-        &self,
-        key: BlockKey,
-        folder: usize,
-        summary: &Summary,
-        permit: OwnedSemaphorePermit,
-    ) -> Read {
+    fn read_once(&self, Found { folder, summary }: Found, permit: OwnedSemaphorePermit) -> Read {
         let mut running = self.inner.reads.running.lock();
-        let read = running.entry(key).or_insert_with(|| {
+        let read = running.entry(summary.key).or_insert_with(|| {
             let disk = self.clone();
-            let ahead = self.inner.reads.ahead.lock().remove(&key);
-            let ahead = ahead.filter(|ahead| ahead.summary.is_same_block(summary));
-            let summary = *summary;
             // A task, so that it ends even if its callers give up.
             let task = tokio::spawn(async move {
-                let block = match ahead {
-                    Some(ahead) => ahead.task.await.ok().flatten(),
-                    None => disk.port(folder).fetch(key, summary).await,
-                };
-                disk.inner.reads.running.lock().remove(&key);
+                let block = disk.port(folder).fetch(summary).await;
+                disk.inner.reads.running.lock().remove(&summary.key);
                 let (record, bytes) = block?;
                 disk.store().get(folder).count_hit(&record);
                 let payload = Bytes::from_owner(Buffer {
                     bytes,
                     _permit: permit,
                 });
-                Some(DiskBlock { record, payload })
+                Some(BlockLease {
+                    header: record.header,
+                    extents: vec![payload],
+                    ttl_ms: disk.ttl_ms(record.expires_unix_ms),
+                })
             });
             task.map(|block| block.ok().flatten()).boxed().shared()
         });
         read.clone()
-    }
-
-    /// Starts reading blocks that are expected to be wanted soon, in order, as far as `AHEAD_BYTES_MAX` allows.
-    pub(crate) fn read_ahead(&self, keys: Vec<BlockKey>) {
-        let reads = &self.inner.reads;
-        let until = self.deadline(AHEAD_KEPT_FOR);
-        for key in keys {
-            let Some((folder, summary)) = self.store().find(&key, self.now()) else {
-                continue;
-            };
-            let running = reads.running.lock();
-            let mut ahead = reads.ahead.lock();
-            if running.contains_key(&key) || ahead.contains_key(&key) {
-                continue;
-            }
-            let bytes = summary.length.max(AHEAD_BLOCK_BYTES_MIN);
-            let Ok(permit) = Arc::clone(&reads.ahead_bytes).try_acquire_many_owned(bytes) else {
-                return;
-            };
-            let disk = self.clone();
-            let read = Ahead {
-                task: tokio::spawn(async move { disk.port(folder).fetch(key, summary).await }),
-                summary,
-                until,
-                _permit: permit,
-            };
-            ahead.insert(key, read);
-        }
-    }
-
-    /// Frees the blocks that were read ahead in vain.
-    pub(super) fn expire_read_aheads(&self) {
-        let now = self.inner.clock.now();
-        let mut ahead = self.inner.reads.ahead.lock();
-        ahead.retain(|_, ahead| !(ahead.until.passed(now) && ahead.task.is_finished()));
     }
 }

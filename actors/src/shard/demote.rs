@@ -16,14 +16,24 @@ use crate::{Disk, Domain, RequestError};
 /// The longest time that a writer waits for the disk; also capped at half its remaining time. After that, victims are dropped.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(2);
 
+/// What a writer does when the pages that it needs are still being written to disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WhenFull {
+    /// It retries each time that the disk tier releases pages.
+    Wait,
+    /// It fails with `Busy`.
+    GiveUp,
+}
+
 impl ShardPort {
-    /// Requests pages for at least one block, and retries each time that the disk tier releases pages.
+    /// Requests pages for at least one block.
     pub(crate) async fn reserve(
         &self,
         permit: &Permit,
         blocks: &[ReserveBlock],
         domain: &Domain,
         condition: Condition,
+        when_full: WhenFull,
         deadline: Deadline,
     ) -> Result<Vec<Reserved>, RequestError> {
         let wait = DISK_WAIT_MAX.min(self.clock.remaining(deadline) / 2);
@@ -31,7 +41,8 @@ impl ShardPort {
         let mut has_timed_out = false;
         loop {
             let released = self.released.notified();
-            let may_wait = !has_timed_out && !self.is_disk_stalled.load(Ordering::Relaxed);
+            let drops_victims = has_timed_out || self.is_disk_stalled.load(Ordering::Relaxed);
+            let may_wait = when_full == WhenFull::GiveUp || !drops_victims;
             let request = Reserve {
                 blocks: blocks.to_vec(),
                 arena_part: domain.arena_part,
@@ -44,6 +55,9 @@ impl ShardPort {
                 .await?;
             if !response.is_empty() {
                 return Ok(response);
+            }
+            if when_full == WhenFull::GiveUp {
+                return Err(RequestError::Busy);
             }
             let left = self.clock.remaining(until);
             has_timed_out = left.is_zero() || tokio::time::timeout(left, released).await.is_err();

@@ -215,6 +215,16 @@ pub(crate) enum Condition {
     OnGpu(BlockKey, u64),
 }
 
+impl Condition {
+    /// The condition of one block of a run that has this one, if each block has its own.
+    pub(crate) const fn of_block(self, key: BlockKey, checksum: u64) -> Option<Self> {
+        match self {
+            Self::OnDisk(..) => Some(Self::OnDisk(key, checksum)),
+            Self::None | Self::After(_) | Self::OnGpu(..) => None,
+        }
+    }
+}
+
 /// The outcome of a reservation.
 pub(crate) enum Reserved {
     /// The pages that were reserved for the writer to fill.

@@ -33,6 +33,7 @@ mod writes;
 pub(crate) use actor::{ShardActor, ShardLink};
 pub(crate) use arenas::Arenas;
 pub use capacity::Capacity;
+pub(crate) use demote::WhenFull;
 pub use lease::{BlockLease, LeasedBlock};
 pub(crate) use lease::{LentBlock, Reservation, is_intact};
 pub use message::{ArenaPurge, BlockPage};

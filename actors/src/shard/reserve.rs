@@ -50,10 +50,11 @@ pub(super) fn admit(state: &mut ShardState, run: &Reserve) -> Vec<Reserved> {
     for block in &run.blocks {
         // A parent that is only reserved is not in the forest, so the policy weighs the block behind the last one that is.
         let parent = anchor.unwrap_or(block.parent);
+        let own = run.condition.of_block(block.key, block.header.checksum);
         let Some(reserved) = try_admit(
             state,
             ReserveBlock { parent, ..*block },
-            condition,
+            own.unwrap_or(condition),
             run.may_wait,
         ) else {
             break;
@@ -92,7 +93,7 @@ pub(super) fn admit(state: &mut ShardState, run: &Reserve) -> Vec<Reserved> {
 /// Reserves pages for a new block; `None` if they are free only after a demotion.
 fn try_admit(
     state: &mut ShardState,
-    block: ReserveBlock,
+    mut block: ReserveBlock,
     condition: Condition,
     may_wait: bool,
 ) -> Option<Reserved> {
@@ -102,7 +103,6 @@ fn try_admit(
     {
         return Some(Reserved::NotAdmitted);
     }
-    let mut block = Box::new(block);
     if let Some(disk) = &state.link.disk
         && let Some(found) = disk.find(&key)
         && !is_resident()
@@ -128,10 +128,21 @@ fn try_admit(
     } else {
         Demotion::Background
     });
-    let reserved = reserve(state, |ticket| Event::Reserve { ticket, block });
-    let is_demoting = mode == Demotion::Always && state.shard.demoting_bytes() > 0;
-    let must_wait = is_demoting && matches!(reserved, Reserved::Refused(PutRefusal::NoRoom));
-    (!must_wait).then_some(reserved)
+    // Victims that the disk already has, or declines, are free by the second attempt.
+    for _ in 0..2 {
+        let block = Box::new(block);
+        let reserved = reserve(state, |ticket| Event::Reserve { ticket, block });
+        let demoting_bytes = state.shard.demoting_bytes();
+        let is_demoting = mode == Demotion::Always && demoting_bytes > 0;
+        if !is_demoting || !matches!(reserved, Reserved::Refused(PutRefusal::NoRoom)) {
+            return Some(reserved);
+        }
+        state.release_leases();
+        if state.shard.demoting_bytes() == demoting_bytes {
+            break;
+        }
+    }
+    None
 }
 
 pub(super) fn reserve(state: &mut ShardState, event: impl FnOnce(Ticket) -> Event) -> Reserved {

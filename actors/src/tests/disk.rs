@@ -113,31 +113,69 @@ async fn a_chain_whose_load_has_begun_outlasts_later_ones_on_disk() {
     assert_eq!(rig.matched(&chains[0]).await, 80);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn block_is_read_once_for_all_waiters_and_then_served_from_memory() {
-    let storage = Arc::default();
-    let (rig, _) = start(&storage, 1).await;
-    let chain = rig.chain(1, 1);
+/// Returns a restarted node, which has a chain of this length only on disk.
+async fn start_with_chain(storage: &Arc<Simulated>, length: u32) -> (Rig, Disk, Vec<BlockAddress>) {
+    let (rig, _) = start(storage, 1).await;
+    let chain = rig.chain(1, length);
     rig.put_chain(&chain).await;
     rig.cache.persist(rig.deadline()).await.unwrap();
     rig.node.stop(rig.deadline()).await;
+    let (rig, disk) = start(storage, 1).await;
+    (rig, disk, chain)
+}
 
-    let (rig, disk) = start(&storage, 1).await;
-    let paused = storage.pause();
-    let wanted = || vec![((), chain[0].key)];
-    let mut reads = Box::pin(join_all(
-        (0..8).map(|_| disk.read(&rig.domain, wanted(), rig.deadline())),
-    ));
-    assert!(futures::poll!(&mut reads).is_pending());
+#[tokio::test(flavor = "multi_thread")]
+async fn a_block_is_read_once_for_all_waiters_and_is_in_memory_when_they_get_it() {
+    let (rig, disk, chain) = start_with_chain(&Arc::default(), 4).await;
+    join_all((0..8).map(async |_| {
+        assert_all_right(&rig, &chain).await;
+        let is_resident = rig.cache.are_resident(&chain, rig.deadline()).await;
+        assert_eq!(is_resident, Ok(vec![true; 4]));
+    }))
+    .await;
+    assert_eq!(disk.report().hits, 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_take_a_quarter_of_the_memory_at_once_and_a_copy_takes_none() {
+    let (rig, disk, chain) = start_with_chain(&Arc::default(), 20).await;
+    let copies = rig
+        .cache
+        .peek(&rig.domain, &chain, rig.deadline())
+        .await
+        .unwrap();
+    assert!(
+        chain
+            .iter()
+            .zip(copies)
+            .all(|(address, copy)| is_right(address, &copy.unwrap()))
+    );
+    assert_eq!(rig.stats().await[0].blocks_visible, 0);
+    assert_all_right(&rig, &chain).await;
+    assert_eq!(rig.stats().await[0].blocks_visible, 8);
+    assert_eq!(disk.report().hits, 40);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_pages_of_a_read_that_was_given_up_stay_reserved_until_it_returns() {
+    let storage = Arc::default();
+    let (rig, disk, chain) = start_with_chain(&storage, 2).await;
+    let paused = storage.pause_payload_reads();
+    tokio::select! {
+        _ = rig.get(&chain) => panic!("the disk has not answered"),
+        () = rig.until("reserved", |shard| shard.reservations == 2) => {}
+    }
+    let others: Vec<_> = (2..100).flat_map(|seed| rig.chain(seed, 1)).collect();
+    for address in &others {
+        assert_eq!(rig.put(address).await, Ok(Stored::Copies(1)));
+    }
+    disk.forget(&chain[1].key);
+    assert_eq!(rig.stats().await[0].reservations, 2);
     drop(paused);
-    assert!(reads.await.into_iter().all(|read| read.unwrap().len() == 1));
-    assert_eq!(disk.report().hits, 1);
-
-    assert_all_right(&rig, &chain).await;
-    rig.until("promoted", |shard| shard.blocks_visible == 1)
-        .await;
-    assert_all_right(&rig, &chain).await;
-    assert_eq!(disk.report().hits, 2);
+    rig.until("returned", |shard| shard.reservations == 0).await;
+    assert_all_right(&rig, &others).await;
+    assert_all_right(&rig, &chain[..1]).await;
+    assert!(rig.get(&chain[1..]).await[0].is_none());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -215,24 +253,13 @@ async fn blocks_on_disk_are_pinned_purged_and_outlive_the_actors() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_block_that_was_read_ahead_is_a_hit_only_if_it_is_wanted_and_not_deleted() {
-    let storage = Arc::default();
-    let (rig, disk) = start(&storage, 1).await;
-    let chain = rig.chain(1, 2);
-    rig.put_chain(&chain).await;
-    rig.cache.persist(rig.deadline()).await.unwrap();
-    disk.read_ahead(chain.iter().map(|address| address.key).collect());
-    disk.forget(&chain[1].key);
-    let wanted = chain.iter().map(|address| (address, address.key)).collect();
-    let read = disk
-        .read(&rig.domain, wanted, rig.deadline())
-        .await
-        .unwrap();
-    assert_eq!(
-        Vec::from_iter(read.iter().map(|(address, _)| *address)),
-        [&chain[0]]
-    );
-    assert_eq!(disk.report().hits, 1);
+async fn blocks_that_are_read_ahead_reach_memory_and_are_not_read_again() {
+    let (rig, disk, chain) = start_with_chain(&Arc::default(), 4).await;
+    rig.cache.read_ahead(&rig.domain, chain.iter());
+    rig.until("read ahead", |shard| shard.blocks_visible == 4)
+        .await;
+    assert_all_right(&rig, &chain).await;
+    assert_eq!(disk.report().hits, 4);
 }
 
 #[tokio::test(flavor = "multi_thread")]

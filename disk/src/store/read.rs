@@ -5,13 +5,50 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use ultrakv_base::to_usize;
-use ultrakv_cache::BlockKey;
+use ultrakv_cache::{BlockKey, Checksum};
 
-use super::Store;
+use super::{Block, Store};
 use crate::directory::is_detached;
 use crate::format::{File, Position, ROW_BYTES, Record};
 use crate::index::Summary;
 use crate::storage::is_refusal;
+
+/// Where a block's payload is.
+enum Place {
+    Queue(Arc<Block>),
+    Segment(Position, Summary),
+}
+
+/// Copies the pieces into parts of the same total length.
+fn copy(pieces: &[Bytes], parts: &mut [&mut [u8]]) {
+    let mut targets = parts.iter_mut();
+    let mut target: &mut [u8] = &mut [];
+    for piece in pieces {
+        let mut rest = piece.as_ref();
+        while !rest.is_empty() {
+            if target.is_empty() {
+                let Some(next) = targets.next() else {
+                    return;
+                };
+                target = next;
+            }
+            let length = rest.len().min(target.len());
+            let filled = target.split_off_mut(..length).unwrap_or_default();
+            filled.copy_from_slice(rest.split_off(..length).unwrap_or_default());
+        }
+    }
+}
+
+fn verify(record: &Record, parts: &[&mut [u8]]) -> io::Result<Checksum> {
+    let mut checksum = record.header.begin_checksum(&record.key);
+    for part in parts {
+        checksum.update(part);
+    }
+    let is_intact = checksum.finish() == record.header.checksum;
+    is_intact
+        .then_some(checksum)
+        .ok_or(io::ErrorKind::InvalidData.into())
+}
 
 impl Store {
     /// A block with its verified payload. A damaged one is counted and removed. Does blocking I/O.
@@ -23,6 +60,44 @@ impl Store {
 
     /// As [`Store::read`], but without a copy of the payload, and not counted as a hit. Does blocking I/O.
     pub fn fetch(&self, key: &BlockKey, now_unix_ms: u64) -> Option<(Record, Bytes)> {
+        self.read_with(key, now_unix_ms, |place| match place {
+            // A copy, so that a slow reader does not keep the memory that is being freed.
+            Place::Queue(block) => Some((block.record, block.payload.concat().into())),
+            Place::Segment(position, summary) => self.read_at(position, &summary),
+        })
+    }
+
+    /// Reads the payload of a described block into parts of its length, and returns the checksum that verified it. Fails if the key
+    /// has other bytes by now. A damaged block is counted and removed. Does blocking I/O.
+    pub fn fetch_into(
+        &self,
+        record: &Record,
+        parts: &mut [&mut [u8]],
+        now_unix_ms: u64,
+    ) -> Option<Checksum> {
+        self.read_with(&record.key, now_unix_ms, |place| match place {
+            Place::Queue(block) if block.record.header == record.header => {
+                copy(&block.payload, parts);
+                verify(record, parts).ok()
+            }
+            Place::Segment(position, summary) if summary.has_checksum(record.header.checksum) => {
+                let name = File::Blocks(position.segment).name();
+                let read = self
+                    .io()
+                    .read_payload_into(&name, summary.offset.into(), parts);
+                let verified = read.and_then(|()| verify(record, parts));
+                self.unless_failed(position, verified)
+            }
+            Place::Queue(_) | Place::Segment(..) => None,
+        })
+    }
+
+    fn read_with<T>(
+        &self,
+        key: &BlockKey,
+        now_unix_ms: u64,
+        mut read: impl FnMut(Place) -> Option<T>,
+    ) -> Option<T> {
         // A second attempt finds a block that was moved out of a reclaimed segment meanwhile.
         (0..2).find_map(|_| {
             let state = self.state.lock();
@@ -30,11 +105,8 @@ impl Store {
             let queued = state.queued.get(key).map(Arc::clone);
             let indexed = state.index.find(key);
             drop(state);
-            match queued {
-                // A copy, so that a slow reader does not keep the memory that is being freed.
-                Some(block) => Some((block.record, block.payload.concat().into())),
-                None => indexed.and_then(|(position, summary)| self.read_at(position, &summary)),
-            }
+            let written = indexed.map(|(position, summary)| Place::Segment(position, summary));
+            read(queued.map(Place::Queue).or(written)?)
         })
     }
 
@@ -55,6 +127,11 @@ impl Store {
                 .then_some((record, payload))
                 .ok_or(io::ErrorKind::InvalidData.into())
         });
+        self.unless_failed(position, block)
+    }
+
+    /// Returns what was read. If the read failed by the block's fault, it removes the block.
+    fn unless_failed<T>(&self, position: Position, block: io::Result<T>) -> Option<T> {
         if let Err(error) = &block
             && is_detached(error)
         {
@@ -90,26 +167,6 @@ impl Store {
         self.io().read(&name, position.offset(), &mut row)?;
         let (record, _) = Record::decode(&row, position).ok_or(io::ErrorKind::InvalidData)?;
         Ok(record)
-    }
-
-    /// Has the operating system read these blocks into its cache, in order and up to `bytes_max`. That does not help blocks that are
-    /// read with direct I/O. Does brief blocking I/O.
-    pub fn read_ahead(&self, keys: &[BlockKey], mut bytes_max: u64) {
-        for key in keys {
-            let found = self.state.lock().index.find(key);
-            let Some((position, summary)) = found else {
-                continue;
-            };
-            let Some(left) = bytes_max.checked_sub(summary.length.into()) else {
-                return;
-            };
-            bytes_max = left;
-            let name = File::Blocks(position.segment).name();
-            // The read that follows reports any error.
-            let _ = self
-                .io()
-                .read_ahead(&name, summary.offset.into(), summary.length);
-        }
     }
 
     /// The records of at most `rows_max` rows, and the next cursor; see [`Store::announce`]. Does blocking I/O.

@@ -305,6 +305,17 @@ fn payloads_of_any_alignment_are_the_same_through_direct_and_buffered_io() {
             .write("1.blocks", offset, &[&[], first, rest])
             .unwrap();
         expected.extend_from_slice(payload);
+        let mut pages = vec![0; length + 8_192];
+        let aligned = pages.as_ptr().align_offset(4_096);
+        for start in [aligned, aligned + 1] {
+            let target = &mut pages[start..][..length];
+            target.fill(0);
+            let (first, rest) = target.split_at_mut(length / 2);
+            folder
+                .read_payload_into("1.blocks", offset, &mut [first, rest])
+                .unwrap();
+            assert!(target == payload);
+        }
         let length = length.try_into().unwrap();
         assert!(folder.read_payload("1.blocks", offset, length).unwrap() == payload);
         let beyond = folder
