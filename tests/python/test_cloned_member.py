@@ -49,6 +49,7 @@ def test_a_clone_is_refused_and_doctor_names_both(binary, tmp_path, leads):
             finding = testbed.wait_until(lambda: diagnosis.finding(original, "member_there"), "the finding")
             assert address in finding["detail"] and settings_of(original)["cluster"]["bind"] in finding["detail"]
             clone.wait_for_log("not_joined")
+            cluster.settle()
             api = persistence.Api(original)
             assert {api.entry("PUT", f"order-{number}", b"paid")[0] for number in range(50)} == {200}
             assert [boot_ids(node) for node in cluster.nodes] == [members] * 3

@@ -159,6 +159,7 @@ impl CacheHandle {
         let absent = addresses.iter().zip(is_resident).filter(|(_, is)| !is);
         let blocks = on_disk(disk, domain, absent.map(|(address, _)| address));
         let mut bytes_left = self.bytes_max() / 4;
+        let window_bytes_max = PREFETCH_WINDOW_BYTES.min(self.bytes_max() / 16);
         let mut window = Vec::new();
         let mut window_bytes = 0;
         for (address, found) in blocks {
@@ -169,14 +170,14 @@ impl CacheHandle {
             bytes_left = left;
             window.push((address, found));
             window_bytes += bytes;
-            if window_bytes >= PREFETCH_WINDOW_BYTES || window.len() == PREFETCH_WINDOW_BLOCKS_MAX {
-                self.promote(domain, &window, Purpose::Keep, deadline)
+            if window_bytes >= window_bytes_max || window.len() == PREFETCH_WINDOW_BLOCKS_MAX {
+                self.promote(domain, &window, Purpose::Prefetch, deadline)
                     .await?;
                 window.clear();
                 window_bytes = 0;
             }
         }
-        self.promote(domain, &window, Purpose::Keep, deadline)
+        self.promote(domain, &window, Purpose::Prefetch, deadline)
             .await?;
         Ok(())
     }
@@ -250,7 +251,7 @@ impl CacheHandle {
                 return Ok(false);
             };
             let leases = self
-                .promote(domain, &[(address, found)], Purpose::Keep, deadline)
+                .promote(domain, &[(address, found)], Purpose::Pin, deadline)
                 .await?;
             if !leases.is_empty() {
                 break;

@@ -10,7 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _, Shared, join_all};
 use parking_lot::Mutex;
-use ultrakv_cache::{BlockAddress, BlockKey, Pin};
+use ultrakv_base::to_u64;
+use ultrakv_cache::{BlockAddress, BlockKey, Checksum, Pin};
 use ultrakv_disk::Record;
 use ultrakv_gpu::Target;
 
@@ -20,9 +21,10 @@ use crate::persistence::Found;
 use crate::shard::{BlockLease, Condition, WhenFull};
 use crate::{Disk, Domain, RequestError};
 
-/// The most runs at once, and the most blocks in them. They take a shard's permits and reservations, which writers need too.
-const RUNS_MAX: usize = 128;
-const BLOCKS_MAX: usize = 2_048;
+/// The runs, and the blocks in them, that go with an eighth of the memory. They take a shard's permits and reservations, which writers
+/// need too.
+const RUNS_PER_EIGHTH: usize = 64;
+const BLOCKS_PER_EIGHTH: usize = 1_024;
 /// How long a run waits for each response of the shard.
 const STEP_WITHIN: Duration = Duration::from_secs(10);
 
@@ -33,17 +35,19 @@ pub(super) enum Purpose {
     Load,
     /// A reader will soon want them.
     ReadAhead,
-    /// Only memory will do, as for a pin. The caller limits how many it asks for.
-    Keep,
+    /// A request that waits in an engine's queue will want them.
+    Prefetch,
+    /// Only memory will do.
+    Pin,
 }
 
 impl Purpose {
-    /// The most bytes that all runs may have reserved when one for this purpose begins.
-    const fn bytes_max(self, budget_bytes: u64) -> u64 {
+    /// The eighths of the memory that all runs may have reserved when one for this purpose begins.
+    const fn eighths(self) -> usize {
         match self {
-            Self::Load => budget_bytes / 4,
-            Self::ReadAhead => budget_bytes / 8,
-            Self::Keep => u64::MAX,
+            Self::ReadAhead => 1,
+            Self::Load | Self::Prefetch => 2,
+            Self::Pin => 3,
         }
     }
 
@@ -51,7 +55,7 @@ impl Purpose {
     const fn when_full(self) -> WhenFull {
         match self {
             Self::Load | Self::ReadAhead => WhenFull::GiveUp,
-            Self::Keep => WhenFull::Wait,
+            Self::Prefetch | Self::Pin => WhenFull::Wait,
         }
     }
 }
@@ -108,13 +112,23 @@ struct Wanted {
 
 /// Reserved pages, which stay charged for as long as a read has them.
 struct Pages {
-    lent: LentPages,
-    charge: Charge,
+    /// `None` once they are to be committed.
+    lent: Option<LentPages>,
+    _charge: Charge,
 }
 
 impl Target for Pages {
     fn parts(&mut self) -> Vec<&mut [u8]> {
-        self.lent.parts()
+        self.lent.as_mut().map(Target::parts).unwrap_or_default()
+    }
+}
+
+impl Drop for Pages {
+    /// The block's user may have been erased during the read, and an erasure scrubs only free pages.
+    fn drop(&mut self) {
+        for part in self.parts() {
+            part.fill(0);
+        }
     }
 }
 
@@ -161,10 +175,11 @@ impl CacheHandle {
             return Vec::new();
         };
         let promotions = &tier.promotions;
-        let bytes_max = purpose.bytes_max(self.bytes_max());
+        let eighths = purpose.eighths();
+        let bytes_max = self.bytes_max() / 8 * to_u64(eighths);
         let mut table = promotions.table.lock();
         let number = table.next_number;
-        let mut has_room = table.runs.len() < RUNS_MAX;
+        let mut has_room = table.runs.len() < RUNS_PER_EIGHTH * eighths;
         let mut numbers = Vec::new();
         let mut wanted = Vec::new();
         for &(address, found) in blocks {
@@ -172,8 +187,8 @@ impl CacheHandle {
                 numbers.push(*running);
                 continue;
             }
-            has_room &= table.blocks.len() < BLOCKS_MAX;
-            if (has_room || purpose == Purpose::Keep)
+            has_room &= table.blocks.len() < BLOCKS_PER_EIGHTH * eighths;
+            if has_room
                 && let Some(charge) = promotions.charge(found.summary.length.into(), bytes_max)
             {
                 table.blocks.insert(address.key, number);
@@ -240,13 +255,12 @@ impl Promotion {
         let filled = join_all(batches.into_iter().map(|batch| self.fill(batch))).await;
         self.wait_for_parents(&records).await;
         for batch in filled {
-            let (writers, _charges): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-            let _declined = BlockWriter::commit_run(writers, self.deadline()).await;
+            self.commit(batch).await;
         }
-        let leases =
-            self.cache
-                .lend_resident(&self.domain, &self.addresses, false, self.deadline());
-        let leases = self.addresses.iter().zip(leases.await?);
+        let lent = self
+            .cache
+            .lend_resident(&self.domain, &self.addresses, false, self.deadline());
+        let leases = self.addresses.iter().zip(lent.await?);
         Ok(leases
             .filter_map(|(address, lease)| Some((address.key, lease?)))
             .collect())
@@ -283,7 +297,16 @@ impl Promotion {
                 match admission {
                     Admission::Pages(writer) => {
                         let lent = writer.lend().ok();
-                        batch.extend(lent.map(|lent| (found, record, Pages { lent, charge })));
+                        batch.extend(lent.map(|lent| {
+                            (
+                                found,
+                                record,
+                                Pages {
+                                    lent: Some(lent),
+                                    _charge: charge,
+                                },
+                            )
+                        }));
                     }
                     Admission::Settled(Stored::NotAdmitted) => rest = &[],
                     Admission::Settled(_) => {}
@@ -294,15 +317,29 @@ impl Promotion {
         batches
     }
 
-    /// Reads blocks into their pages, side by side, and returns the writers of those that are intact.
-    async fn fill(&self, batch: Vec<(Found, Record, Pages)>) -> Vec<(BlockWriter, Charge)> {
+    /// Reads blocks into their pages, side by side, and returns those that are intact.
+    async fn fill(&self, batch: Vec<(Found, Record, Pages)>) -> Vec<(BlockKey, Pages, Checksum)> {
         let reads = batch.into_iter().map(async |(found, record, pages)| {
-            let (Pages { lent, charge }, checksum) =
-                self.disk.read_into(found, record, pages).await?;
-            self.disk.store().refresh(&record.key);
-            Some((*lent.filled_with(checksum), charge))
+            let (pages, checksum) = self.disk.read_into(found, record, pages).await?;
+            Some((record.key, pages, checksum))
         });
         join_all(reads).await.into_iter().flatten().collect()
+    }
+
+    /// Makes the blocks visible that have not been deleted meanwhile.
+    async fn commit(&self, batch: Vec<(BlockKey, Pages, Checksum)>) {
+        let mut writers = Vec::with_capacity(batch.len());
+        for (key, mut pages, checksum) in batch {
+            if self
+                .disk
+                .find(&key)
+                .is_some_and(|it| it.has_checksum(checksum.finish()))
+            {
+                self.disk.store().refresh(&key);
+                writers.extend(pages.lent.take().map(|lent| *lent.filled_with(checksum)));
+            }
+        }
+        let _declined = BlockWriter::commit_run(writers, self.deadline()).await;
     }
 
     /// Waits for the runs that have these blocks' parents, so that a chain stays linked. Only earlier runs count, so no two wait for

@@ -152,13 +152,16 @@ impl Store {
         block.ok()
     }
 
-    /// A block's record, without reading its payload. Does blocking I/O.
+    /// A block's record, without reading its payload. A block whose record is damaged is removed. Does blocking I/O.
     pub fn describe(&self, key: &BlockKey) -> Option<Record> {
         let state = self.state.lock();
         let queued = state.queued.get(key).map(|block| block.record);
         let indexed = state.index.find(key);
         drop(state);
-        queued.or_else(|| self.read_row(indexed?.0).ok())
+        queued.or_else(|| {
+            let (position, _) = indexed?;
+            self.unless_failed(position, self.read_row(position))
+        })
     }
 
     fn read_row(&self, position: Position) -> io::Result<Record> {

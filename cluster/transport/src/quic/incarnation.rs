@@ -1,6 +1,7 @@
 //! Decides between two incarnations of one peer. A new one is a restart or a move, unless the one before it still answers: then it
 //! is a duplicate, such as a cloned machine, and is refused.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quinn::Connection;
-use tokio::time::timeout;
+use tokio::time::sleep;
 use ultrakv_actors::BootId;
 use ultrakv_actors::clock::Now;
 use ultrakv_base::errors;
@@ -82,20 +83,28 @@ pub(super) async fn admit(
     let mut others = shared.inbound.of_others(node, boot);
     others.extend(outgoing.clone());
     others.retain(|connection| connection.close_reason().is_none());
-    if others.is_empty() {
-        return Ok(());
-    }
-    // One late answer of the original must not let in a process that is known to be its duplicate.
+    let registered = Vec::from_iter(shared.book.addresses(node).into_iter().map(canonical));
     let known = peer.refusal.lock().filter(|refusal| refusal.boot == boot);
-    let original = if let Some(known) = known {
-        Some(known.duplicate.original)
-    } else {
-        let dialled = outgoing.map(|connection| vec![connection.remote_address()]);
-        let addresses = dialled.unwrap_or_else(|| shared.book.addresses(node));
-        let answer = first_answer(shared, node, addresses, &others).await;
-        answer.and_then(|(address, answering)| (answering != boot).then_some(address))
+    let original = match known {
+        _ if others.is_empty() => None,
+        // One late answer of the original must not let in a process that is known to be its duplicate.
+        Some(known) if registered.contains(&known.duplicate.original) => {
+            Some(known.duplicate.original)
+        }
+        _ => {
+            let dialled = outgoing.map(|connection| canonical(connection.remote_address()));
+            let search = Search {
+                shared,
+                node,
+                boot,
+                registered,
+                others: &others,
+            };
+            search.find_original(dialled).await
+        }
     };
     let Some(original) = original else {
+        peer.refusal.lock().take_if(|refusal| refusal.boot == boot);
         for connection in others {
             connection.close(code::SUPERSEDED, b"the peer started again");
         }
@@ -114,30 +123,56 @@ pub(super) async fn admit(
     Err(member_there(&format!("the node at {original}")))
 }
 
-/// Dials the node at these addresses, and returns the first that answers with its incarnation. It gives up when `connections` have
-/// all ended.
-async fn first_answer(
-    shared: &Arc<Shared>,
+/// The search for an incarnation of `node` other than `boot`.
+struct Search<'a> {
+    shared: &'a Arc<Shared>,
     node: NodeId,
-    addresses: Vec<SocketAddr>,
-    connections: &[Connection],
-) -> Option<(SocketAddr, BootId)> {
-    let mut dials = FuturesUnordered::new();
-    for address in addresses {
-        dials.push(handshake(shared, address, Some(node)));
-    }
-    let answered = async {
-        while let Some(dialled) = dials.next().await {
-            if let Ok((_, connection, hello)) = dialled {
-                connection.close(code::SUPERSEDED, b"only the hello was wanted");
-                return Some((canonical(connection.remote_address()), hello.boot));
-            }
+    boot: BootId,
+    registered: Vec<SocketAddr>,
+    /// The open connections of other incarnations.
+    others: &'a [Connection],
+}
+
+impl Search<'_> {
+    /// Returns where another incarnation answers. Whichever has the node's registered address wins. The node was last `dialled` at
+    /// an address that may be another.
+    async fn find_original(&self, dialled: Option<SocketAddr>) -> Option<SocketAddr> {
+        let received = |connection: &Connection| connection.stats().udp_rx.datagrams;
+        let before = Vec::from_iter(self.others.iter().map(received));
+        let mut addresses = BTreeSet::from_iter(self.registered.iter().copied());
+        addresses.extend(dialled);
+        let mut dials = FuturesUnordered::new();
+        for address in addresses {
+            dials.push(handshake(self.shared, address, Some(self.node)));
         }
-        None
-    };
-    tokio::select! {
-        answer = timeout(ANSWER_WITHIN, answered) => answer.ok().flatten(),
-        _ = join_all(connections.iter().map(Connection::closed)) => None,
+        let mut elsewhere = None;
+        let decided = async {
+            while let Some(dialled) = dials.next().await {
+                let Ok((_, connection, hello)) = dialled else {
+                    continue;
+                };
+                connection.close(code::SUPERSEDED, b"only the hello was wanted");
+                let address = canonical(connection.remote_address());
+                if hello.boot == self.boot {
+                    return None;
+                }
+                if self.registered.contains(&address) {
+                    return Some(address);
+                }
+                elsewhere = Some(address);
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            original = decided => return original,
+            _ = join_all(self.others.iter().map(Connection::closed)) => return None,
+            () = sleep(ANSWER_WITHIN) => {}
+        }
+        // A busy node may be late with a handshake, but it still acknowledges packets.
+        let mut others = self.others.iter().zip(before);
+        let heard =
+            others.find(|(it, before)| it.close_reason().is_none() && received(it) > *before);
+        elsewhere.or_else(|| heard.map(|(connection, _)| canonical(connection.remote_address())))
     }
 }
 

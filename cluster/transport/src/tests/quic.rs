@@ -290,6 +290,33 @@ async fn a_duplicate_is_refused_until_the_original_has_stopped() {
 }
 
 #[tokio::test]
+async fn the_original_displaces_a_duplicate_that_came_first() {
+    let ca = Ca::new("blue");
+    let limits = QuicLimits::default();
+    let [one, original, duplicate] = [1, 2, 2].map(|node| Node::start(&ca, node, limits));
+    original.add_peer(&one);
+    duplicate.add_peer(&one);
+    duplicate.is_served_by(&one).await;
+    one.transport
+        .introduce(duplicate.address(), one.deadline())
+        .await
+        .unwrap();
+    one.add_peer(&original);
+    original.is_served_by(&one).await;
+    let refused = async {
+        while one.transport.peers()[0].duplicate.is_none() {
+            drop(duplicate.call(one.id, Instruction::Echo, "").await);
+            tokio::time::sleep(limits.backoff_min).await;
+        }
+    };
+    timeout(WAIT, refused).await.unwrap();
+    assert_eq!(
+        one.transport.peers()[0].duplicate.unwrap().address,
+        duplicate.address()
+    );
+}
+
+#[tokio::test]
 async fn restarted_peer_is_reconnected() {
     let ca = Ca::new("blue");
     let limits = QuicLimits::default();
