@@ -48,6 +48,8 @@ pub(super) struct FolderPort {
     jobs: Arc<Semaphore>,
     readers: Arc<Semaphore>,
     pub(super) pace: Mutex<Pace>,
+    /// Whether a probe of the folder's pace has ended.
+    pub(super) was_probed: watch::Sender<bool>,
 }
 
 impl FolderPort {
@@ -62,6 +64,7 @@ impl FolderPort {
             jobs: Arc::new(Semaphore::new(JOBS_MAX)),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             pace: Mutex::default(),
+            was_probed: watch::Sender::new(false),
         }
     }
 
@@ -272,6 +275,7 @@ impl Actor for PersistenceActor {
                 };
                 port.work(maintain).await?;
                 port.watch();
+                disk.time_new_folder(folder);
                 myself.send_after(TICK, || PersistenceMsg::Tick);
             }
         }

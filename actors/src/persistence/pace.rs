@@ -42,6 +42,8 @@ pub(super) struct Pace {
     /// What the loads that have begun still have to read.
     expected_bytes: u64,
     at_us: u64,
+    /// When the running probe began.
+    probed_us: Option<u64>,
 }
 
 impl Pace {
@@ -87,8 +89,15 @@ impl Pace {
         if is_due {
             // The probe counts as a read until its own have begun.
             self.begin_read(1, now_us);
+            self.probed_us = Some(now_us);
         }
         is_due
+    }
+
+    /// Whether the first probe will soon tell the pace. One that has run for long shows a slow disk by itself.
+    fn is_first_probe_running(&self, now_us: u64) -> bool {
+        let is_young = |began_us: u64| now_us.saturating_sub(began_us) < IDLE_US;
+        self.byte_seconds.is_none() && self.probed_us.is_some_and(is_young)
     }
 
     /// The seconds of a byte, and those of the reads that come before a new one.
@@ -141,7 +150,21 @@ impl Disk {
         }
     }
 
-    /// Estimates a load of these blocks. It first times the folders that were never read, for up to a quarter of the time left.
+    /// Times a folder as soon as it has blocks, so that no lookup has to wait for that.
+    pub(super) fn time_new_folder(&self, folder: usize) {
+        if !*self.port(folder).was_probed.borrow() {
+            self.probe_if_due(folder, self.store().get(folder).largest_blocks(READERS_MAX));
+        }
+    }
+
+    fn probe_if_due(&self, folder: usize, blocks: Vec<Summary>) {
+        let now_us = self.inner.clock.boot_us();
+        if !blocks.is_empty() && self.port(folder).pace.lock().claim_probe(now_us) {
+            tokio::spawn(self.clone().probe(folder, blocks));
+        }
+    }
+
+    /// Estimates a load of these blocks. It waits for folders that are not timed yet, for up to a quarter of the time left.
     pub(crate) async fn read_times(
         &self,
         domain: &Domain,
@@ -150,18 +173,20 @@ impl Disk {
     ) -> ReadTimes {
         let folders = self.by_folder(domain, keys);
         let clock = &self.inner.clock;
-        let mut first_probes = Vec::new();
+        let mut untimed = Vec::new();
         for (folder, blocks) in &folders {
-            let mut pace = self.port(*folder).pace.lock();
-            if pace.claim_probe(clock.boot_us()) {
-                let blocks = Vec::from_iter(blocks.iter().copied().take(READERS_MAX));
-                let probe = tokio::spawn(self.clone().probe(*folder, blocks));
-                first_probes.extend(pace.byte_seconds.is_none().then_some(probe));
+            let first = blocks.iter().take(READERS_MAX);
+            self.probe_if_due(*folder, first.map(|(_, summary)| *summary).collect());
+            let port = self.port(*folder);
+            if port.pace.lock().is_first_probe_running(clock.boot_us()) {
+                untimed.push(port.was_probed.subscribe());
             }
         }
-        if !first_probes.is_empty() {
-            let within = clock.remaining(deadline) / 4;
-            let _slow = tokio::time::timeout(within, join_all(first_probes)).await;
+        if !untimed.is_empty() {
+            let probes = untimed
+                .iter_mut()
+                .map(async |it| it.wait_for(|was| *was).await.is_ok());
+            let _slow = tokio::time::timeout(clock.remaining(deadline) / 4, join_all(probes)).await;
         }
         let mut seconds = vec![0.0; keys.len()];
         let mut wait_seconds = 0.0_f64;
@@ -184,11 +209,11 @@ impl Disk {
     }
 
     /// Reads a folder's blocks at once, as a load would, only to time it.
-    async fn probe(self, folder: usize, blocks: Vec<Written>) {
+    async fn probe(self, folder: usize, blocks: Vec<Summary>) {
         let port = self.port(folder);
         let mut reads = Vec::new();
         let mut bytes = 0;
-        for (_, summary) in blocks {
+        for summary in blocks {
             bytes += u64::from(summary.length);
             if reads.is_empty() || bytes <= PROBE_BYTES_MAX {
                 reads.push(port.fetch(summary));
@@ -196,7 +221,11 @@ impl Disk {
         }
         join_all(reads).await;
         let now_us = self.inner.clock.boot_us();
-        port.pace.lock().end_read(1, false, now_us);
+        let mut pace = port.pace.lock();
+        pace.end_read(1, false, now_us);
+        pace.probed_us = None;
+        drop(pace);
+        port.was_probed.send_replace(true);
     }
 }
 

@@ -1,5 +1,6 @@
 //! Reads. Any number of threads read at once, beside the writer, and hold no lock during I/O.
 
+use std::cmp::Reverse;
 use std::io;
 use std::sync::Arc;
 
@@ -7,11 +8,13 @@ use bytes::Bytes;
 use ultrakv_base::to_usize;
 use ultrakv_cache::{BlockKey, Checksum};
 
-use super::{Block, Store};
+use super::{Block, Status, Store};
 use crate::directory::is_detached;
 use crate::format::{File, Position, ROW_BYTES, Record};
 use crate::index::Summary;
 use crate::storage::is_refusal;
+
+const SAMPLED_ROWS_MAX: u32 = 1_024;
 
 /// Where a block's payload is.
 enum Place {
@@ -162,6 +165,20 @@ impl Store {
             let (position, _) = indexed?;
             self.unless_failed(position, self.read_row(position))
         })
+    }
+
+    /// The largest blocks among the first rows, with which the disk can be timed. None while the folder is not ready.
+    pub fn largest_blocks(&self, count: usize) -> Vec<Summary> {
+        let state = self.state.lock();
+        if state.status() != Status::Ready {
+            return Vec::new();
+        }
+        let (rows, _) = state.index.page(0, SAMPLED_ROWS_MAX);
+        drop(state);
+        let mut blocks = Vec::from_iter(rows.into_iter().map(|(_, summary)| summary));
+        blocks.sort_unstable_by_key(|summary| Reverse(summary.length));
+        blocks.truncate(count);
+        blocks
     }
 
     fn read_row(&self, position: Position) -> io::Result<Record> {
