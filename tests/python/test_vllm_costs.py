@@ -25,7 +25,8 @@ def costs(monkeypatch, request):
     config = fake_vllm.config("", 1, {})
     config.model_config.hf_text_config = Object(hidden_size=4096)
     config.device_config.device_type = "cuda"
-    costs = Costs(config, Options(), Object(block_tokens=block_tokens, attachments=[], hit_bytes=lambda start, end: (end - start) << 21))
+    components = Object(block_tokens=block_tokens, attachments=[], full_share=1, hit_bytes=lambda start, end: (end - start) << 21)
+    costs = Costs(config, Options(), components)
     for tokens in (0, 2048, 2048):
         costs.begin_step(step := object(), tokens, 1)
         elapsed.append(0.010 + tokens * 32e-6)
@@ -36,6 +37,16 @@ def costs(monkeypatch, request):
 @pytest.mark.parametrize("costs", [12_288], indirect=True)
 def test_a_prefill_is_timed_although_a_block_is_longer_than_a_step(costs):
     assert costs.prefill_seconds(0, 1) == pytest.approx(costs.work(0, 12_288) * 32e-6)
+
+
+def test_only_layers_of_full_attention_make_deep_tokens_dearer():
+    def added_work(full_share):
+        config = fake_vllm.config("", 1, {})
+        config.model_config.hf_text_config = Object(hidden_size=4096)
+        components = Object(block_tokens=16, full_share=full_share, hit_bytes=lambda start, end: 1)
+        return Costs(config, Options(), components).work(0, 128_000) - 128_000
+
+    assert added_work(1) == pytest.approx(4 * added_work(0.25)) and added_work(1) > added_work(0) == 0
 
 
 def time_link(costs, gbit):

@@ -102,6 +102,9 @@ class Components:
         self._page_bytes = [
             sum(it.page_size_bytes for it in group.specs.values()) for group in self.groups
         ]
+        full_layers = sum(len(group.specs) for group in self.groups if group.kind == "full")
+        # The share of the layers whose cost grows with a token's depth.
+        self.full_share = full_layers / max(1, sum(len(group.specs) for group in self.groups))
         # vLLM's manager of each group. Only the scheduler has them.
         self._managers: Any = None
         self._has_tails = False

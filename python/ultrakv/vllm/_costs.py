@@ -24,7 +24,8 @@ _PREFILL_TOKENS_MIN = 32
 # Until a prefill has been timed, it is taken to fill a worker's pages this quickly.
 _CPU_BYTES_PER_SECOND = 16e6
 _GPU_BYTES_PER_SECOND = 2e9
-# Attention doubles the cost of a token at a depth of about this many times the model's width.
+# Full attention in every layer doubles the cost of a token at a depth of about this many times the
+# model's width.
 _ATTENTION_WIDTHS = 7
 # A smaller transfer shows the latency of a link, and its rate only if it is very slow.
 _SAMPLE_BYTES_MIN = 16 << 20
@@ -69,7 +70,8 @@ class Costs:
         self._options = options
         self._components = components
         model = getattr(config.model_config, "hf_text_config", None)
-        self._doubling_depth = _ATTENTION_WIDTHS * getattr(model, "hidden_size", math.inf)
+        width = getattr(model, "hidden_size", math.inf)
+        self._cost_per_depth = components.full_share / (_ATTENTION_WIDTHS * width)
         self._polled_step_max = polled_step_max(config)
         is_cpu = config.device_config.device_type == "cpu"
         self._margin = options.margin(is_cpu=is_cpu)
@@ -158,7 +160,7 @@ class Costs:
 
     def work(self, start: int, end: float) -> float:
         """The cost of the tokens `start` to `end`, in tokens at depth 0."""
-        return (end - start) * (1 + (start + end) / 2 / self._doubling_depth)
+        return (end - start) * (1 + (start + end) / 2 * self._cost_per_depth)
 
     def prefill_seconds(self, start: int, end: float) -> float:
         size = self._components.block_tokens
