@@ -1,10 +1,10 @@
-"""The recorded load and the stand-in for Mooncake, on which `pace-fleet` rests."""
+"""The recorded load and the stand-ins for Mooncake and for a folder of files, on which `pace-fleet` rests."""
 
 import itertools
 
 import pytest
 
-from pace import QWEN_3_5, Cache, Engine, mooncake, sessions, traffic, workloads
+from pace import QWEN_3_5, Cache, Engine, file_tier, mooncake, sessions, traffic, workloads
 from pace.engine import MOONCAKE
 from pace.sessions import Turn
 
@@ -33,6 +33,14 @@ def test_the_store_evicts_the_objects_whose_leases_ended_first():
     assert store.probe([0]) == store.lease([1]) == [1]
     store.put([9], [10])
     assert store.probe(range(10)) == [0, 1, 0, 1, 1, 1, 1, 1, 1, 1]
+
+
+def test_the_cleaner_deletes_the_ends_of_the_prompts_that_were_used_least_recently():
+    folder = file_tier.Folder(capacity=50)
+    assert [folder.write(paths, 10) for paths in ("ab", "cde", "ab")] == [2, 3, 0]
+    folder.write("f", 10)
+    assert [folder.use(paths) for paths in ("ab", "cde", "f")] == [2, 2, 1]
+    assert folder.written_bytes() == 60
 
 
 @pytest.mark.parametrize("is_selective", [False, True])
