@@ -39,7 +39,8 @@ def crowded_turns(core, seed, block):
             histories[chat] = kept + workloads.tokens(f"turn {len(requests)}", rng.randrange(block // 4, block))
             core.add(histories[chat], rng.randrange(1, 6))
             requests.append(next(reversed(core.vllm.scheduler.requests.values())))
-        if core.unanswered and rng.random() < 0.03:
+        is_abort_overdue = not aborts and len(requests) >= 30
+        if core.unanswered and (rng.random() < 0.03 or is_abort_overdue):
             core.abort(rng.choice(list(core.unanswered)))
             aborts += 1
         if core.vllm.scheduler.running and rng.random() < 0.03:
